@@ -9,7 +9,7 @@ use std::process::Command;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-const FOLDER: &str = "src/http/console/dist";
+const CONSOLE_DIR: &str = "src/http/console/dist";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
@@ -43,9 +43,9 @@ fn git(arguments: &[&str]) -> Option<String> {
 }
 
 fn compress_console() {
-    println!("cargo::rerun-if-changed={FOLDER}");
+    println!("cargo::rerun-if-changed={CONSOLE_DIR}");
     let out = std::env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
-    for file in fs::read_dir(FOLDER).expect("failed to list the console's files").flatten() {
+    for file in fs::read_dir(CONSOLE_DIR).expect("failed to list the console's files").flatten() {
         let bytes = fs::read(file.path()).expect("failed to read a console file");
         let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
         gzip.write_all(&bytes).expect("writing to a Vec cannot fail");

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overload_is_a_503_that_says_when_to_come_back() {
+    fn overload_returns_503_with_retry_after() {
         for error in [
             ApiError::from(EngineError::Full { what: "write pool".into() }),
             ApiError::from(NetError::PoolFull { wanted: 1, limit: 0 }),

@@ -48,8 +48,8 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn files_below(folder: &Path, ending: &str, out: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+fn files_below(dir: &Path, ending: &str, out: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() {
@@ -62,9 +62,9 @@ fn files_below(folder: &Path, ending: &str, out: &mut Vec<PathBuf>) {
     }
 }
 
-fn sources(folder: &str) -> Vec<(String, String)> {
+fn sources(dir: &str) -> Vec<(String, String)> {
     let mut files = Vec::new();
-    files_below(&root().join(folder), ".rs", &mut files);
+    files_below(&root().join(dir), ".rs", &mut files);
     files.sort();
     files
         .into_iter()
@@ -159,8 +159,8 @@ fn modules_use_lower_floors_only() {
 #[test]
 fn engine_and_net_are_blind_to_the_rest() {
     let mut wrong = Vec::new();
-    for (folder, forbidden) in [("engine/src", "tidemark_net"), ("net/src", "tidemark_engine")] {
-        for (file, text) in sources(folder) {
+    for (dir, forbidden) in [("engine/src", "tidemark_net"), ("net/src", "tidemark_engine")] {
+        for (file, text) in sources(dir) {
             if text.contains(forbidden) || text.contains("use tidemark::") {
                 wrong.push(file);
             }
@@ -172,8 +172,8 @@ fn engine_and_net_are_blind_to_the_rest() {
 #[test]
 fn the_executor_is_named_behind_the_doors_only() {
     let mut wrong = Vec::new();
-    for folder in ["engine/src", "net/src", "src"] {
-        for (file, text) in sources(folder) {
+    for dir in ["engine/src", "net/src", "src"] {
+        for (file, text) in sources(dir) {
             // Our own module has the same name as the crate.
             let code = product_code(&text).replace("runtime::glommio", "");
             let named = code.contains("use glommio") || code.contains("glommio::");
@@ -202,8 +202,8 @@ fn the_engine_reads_no_clock_and_starts_nothing() {
 #[test]
 fn locks_and_atomics_stay_in_the_runtime() {
     let mut wrong = Vec::new();
-    for folder in ["engine/src", "net/src", "src"] {
-        for (file, text) in sources(folder) {
+    for dir in ["engine/src", "net/src", "src"] {
+        for (file, text) in sources(dir) {
             if file.starts_with("src/runtime/")
                 || file.starts_with("src/shell/")
                 || file.starts_with("src/client/")
@@ -225,8 +225,8 @@ fn locks_and_atomics_stay_in_the_runtime() {
 #[test]
 fn nothing_is_left_unfinished() {
     let mut wrong = Vec::new();
-    for folder in ["engine/src", "net/src", "src", "bench"] {
-        for (file, text) in sources(folder) {
+    for dir in ["engine/src", "net/src", "src", "bench"] {
+        for (file, text) in sources(dir) {
             for (at, line) in text.lines().enumerate() {
                 let marked =
                     ["todo!(", "unimplemented!(", "FIXME", "XXX"].iter().any(|word| line.contains(word));

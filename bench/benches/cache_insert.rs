@@ -6,11 +6,11 @@ use std::cell::RefCell;
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use tidemark_engine::cache::{Cache, Part, ReusedRows};
+use tidemark_engine::cache::{Cache, ReadSelection, RowBuffer};
 use tidemark_engine::index::active::{ActiveIndex, sorted_positions};
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, Value, series_key};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 const ROWS: usize = 10_000;
 
@@ -27,7 +27,7 @@ fn key(host: usize) -> Vec<u8> {
 fn batches(series: usize, count: usize) -> Vec<Batch> {
     let names: Vec<String> = (0..10).map(|n| format!("usage_{n}")).collect();
     let mut row = 0usize;
-    let mut walk = 12345u64;
+    let mut rng_state = 12345u64;
     (0..count)
         .map(|_| {
             let mut builder = BatchBuilder::new();
@@ -43,8 +43,8 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
                 }
                 values.clear();
                 for _ in 0..10 {
-                    walk = walk.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                    put_value(&mut values, &Value::Integer((walk >> 57) as i64 % 100));
+                    rng_state = rng_state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+                    put_value(&mut values, &Value::Integer((rng_state >> 57) as i64 % 100));
                 }
                 let time = 1_700_000_000_000_000_000 + (row / series) as i64 * 10_000_000_000;
                 builder.add_row(positions[host], shape, time, &values);
@@ -57,11 +57,13 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
 
 /// Reads all series as a snapshot does.
 fn read_all(index: &ActiveIndex, cache: &Cache) {
-    let mut rows = ReusedRows::default();
+    let mut rows = RowBuffer::default();
     for position in 0..index.len() as u32 {
-        let Some(mut walk) = cache.begin_reading(index, position, Part::ALL, &mut rows) else { continue };
+        let Some(mut walk) = cache.begin_reading(index, position, ReadSelection::ALL, &mut rows) else {
+            continue;
+        };
         while !walk.is_at_end() {
-            cache.read_on(index, &mut walk, Part::ALL, &mut rows);
+            cache.read_step(index, &mut walk, ReadSelection::ALL, &mut rows);
         }
         black_box(rows.len());
     }
@@ -94,7 +96,7 @@ fn bench(criterion: &mut Criterion) {
         group.bench_function("transpose", |bencher| {
             bencher.iter(|| {
                 for position in 0..index.len() as u32 {
-                    black_box(cache.read(&index, position, Part::ALL));
+                    black_box(cache.read(&index, position, ReadSelection::ALL));
                 }
             });
         });
@@ -162,7 +164,7 @@ fn bench(criterion: &mut Criterion) {
                 RefCell::new(index)
             },
             |index| {
-                black_box(futures_lite::future::block_on(sorted_positions(&index, &Pace::new())));
+                black_box(futures_lite::future::block_on(sorted_positions(&index, &YieldBudget::new())));
                 index
             },
             BatchSize::PerIteration,

@@ -30,9 +30,9 @@ const COUNT: usize = 1024;
 const PCO_LEVEL: usize = 8;
 
 /// A deterministic pseudorandom number generator.
-struct Walk(u64);
+struct Rng(u64);
 
-impl Walk {
+impl Rng {
     fn below(&mut self, bound: u64) -> i64 {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         ((self.0 >> 33) % bound) as i64
@@ -40,7 +40,7 @@ impl Walk {
 }
 
 fn integers() -> Vec<(&'static str, Vec<i64>)> {
-    let mut walk = Walk(7);
+    let mut rng = Rng(7);
     let mut counter = 0;
     let mut level = 50;
     vec![
@@ -48,56 +48,56 @@ fn integers() -> Vec<(&'static str, Vec<i64>)> {
             "walk",
             (0..COUNT)
                 .map(|_| {
-                    level = (level + walk.below(7) - 3).clamp(0, 100);
+                    level = (level + rng.below(7) - 3).clamp(0, 100);
                     level
                 })
                 .collect(),
         ),
-        ("gauge", (0..COUNT).map(|_| walk.below(100)).collect()),
+        ("gauge", (0..COUNT).map(|_| rng.below(100)).collect()),
         (
             "counter",
             (0..COUNT)
                 .map(|_| {
-                    counter += 1000 + walk.below(200);
+                    counter += 1000 + rng.below(200);
                     counter
                 })
                 .collect(),
         ),
-        ("noise", (0..COUNT).map(|_| walk.below(1 << 31) << 20).collect()),
+        ("noise", (0..COUNT).map(|_| rng.below(1 << 31) << 20).collect()),
     ]
 }
 
 fn floats() -> Vec<(&'static str, Vec<f64>)> {
-    let mut walk = Walk(11);
+    let mut rng = Rng(11);
     let mut level = 50.0;
     vec![
-        ("decimal", (0..COUNT).map(|_| walk.below(10_000) as f64 / 100.0).collect()),
+        ("decimal", (0..COUNT).map(|_| rng.below(10_000) as f64 / 100.0).collect()),
         (
             "walk",
             (0..COUNT)
                 .map(|_| {
-                    level += walk.below(2_000) as f64 / 1_000.0 - 1.0;
+                    level += rng.below(2_000) as f64 / 1_000.0 - 1.0;
                     level
                 })
                 .collect(),
         ),
-        ("real", (0..COUNT).map(|_| (walk.below(1 << 31) as f64).sqrt()).collect()),
+        ("real", (0..COUNT).map(|_| (rng.below(1 << 31) as f64).sqrt()).collect()),
     ]
 }
 
 fn times() -> Vec<(&'static str, Vec<i64>)> {
-    let mut walk = Walk(13);
+    let mut rng = Rng(13);
     let start = 1_700_000_000_000_000_000;
     vec![
         ("regular", (0..COUNT as i64).map(|row| start + row * 10_000_000_000).collect()),
         (
             "jittered",
-            (0..COUNT as i64).map(|row| start + row * 10_000_000_000 + walk.below(1 << 20)).collect(),
+            (0..COUNT as i64).map(|row| start + row * 10_000_000_000 + rng.below(1 << 20)).collect(),
         ),
     ]
 }
 
-fn ours(values: Values<'_>, temperature: Temperature) -> Vec<u8> {
+fn tidemark_encode(values: Values<'_>, temperature: Temperature) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_column(values, temperature, &mut FloatHint::default(), &mut bytes);
     bytes
@@ -132,7 +132,7 @@ fn gorilla_decode(bytes: &[u8]) -> Vec<f64> {
     values
 }
 
-fn told(case: &str, codec: &str, bytes: &[u8]) {
+fn print_size(case: &str, codec: &str, bytes: &[u8]) {
     println!("{case}: {codec} {:.3} B/value", bytes.len() as f64 / COUNT as f64);
 }
 
@@ -145,7 +145,7 @@ fn compare(
     decode: impl Fn(&[u8]),
 ) {
     let bytes = encode();
-    told(case, codec, &bytes);
+    print_size(case, codec, &bytes);
     let mut group = criterion.benchmark_group(format!("codec/{case}"));
     group.throughput(Throughput::Elements(COUNT as u64));
     group.sample_size(20);
@@ -157,7 +157,7 @@ fn compare(
 }
 
 /// Benchmarks decoding and aggregating a hot column.
-fn fold(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: FieldType) {
+fn bench_aggregate(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: FieldType) {
     let mut group = criterion.benchmark_group(format!("codec/{case}"));
     group.throughput(Throughput::Elements(COUNT as u64));
     group.sample_size(20);
@@ -175,19 +175,20 @@ fn fold(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: FieldType) {
     });
     if kind == FieldType::Float {
         // Scans sum values per window, because block statistics already hold the sum of a whole block.
-        let windows =
-            std::array::from_fn(|at| at * COUNT / kernel::TOGETHER..(at + 1) * COUNT / kernel::TOGETHER);
+        let windows = std::array::from_fn(|at| {
+            at * COUNT / kernel::INTERLEAVED_RANGES..(at + 1) * COUNT / kernel::INTERLEAVED_RANGES
+        });
         group.bench_function("hot/decode and sum by four windows", |bencher| {
             bencher.iter(|| match decoded() {
-                ColumnData::Float(values) => Some(kernel::sums_of_floats(&values, &windows)),
+                ColumnData::Float(values) => Some(kernel::sum_float_ranges(&values, &windows)),
                 _ => None,
             });
         });
     }
     group.bench_function("hot/decode and greatest", |bencher| {
         bencher.iter(|| match decoded() {
-            ColumnData::Integer(values) => kernel::greatest(&values, None, 0..COUNT),
-            ColumnData::Float(values) => kernel::greatest(&values, None, 0..COUNT),
+            ColumnData::Integer(values) => kernel::argmax(&values, None, 0..COUNT),
+            ColumnData::Float(values) => kernel::argmax(&values, None, 0..COUNT),
             _ => None,
         });
     });
@@ -198,12 +199,17 @@ fn bench(criterion: &mut Criterion) {
     let config = pco::ChunkConfig::default().with_compression_level(PCO_LEVEL);
     for (case, values) in integers().into_iter().map(|(name, values)| (format!("integer_{name}"), values)) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
-            let encode = || ours(Values::Integer(&values), temperature);
+            let encode = || tidemark_encode(Values::Integer(&values), temperature);
             compare(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
             });
         }
-        fold(criterion, &case, &ours(Values::Integer(&values), Temperature::Hot), FieldType::Integer);
+        bench_aggregate(
+            criterion,
+            &case,
+            &tidemark_encode(Values::Integer(&values), Temperature::Hot),
+            FieldType::Integer,
+        );
         compare(
             criterion,
             &case,
@@ -220,12 +226,17 @@ fn bench(criterion: &mut Criterion) {
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
-            let encode = || ours(Values::Float(&values), temperature);
+            let encode = || tidemark_encode(Values::Float(&values), temperature);
             compare(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
             });
         }
-        fold(criterion, &case, &ours(Values::Float(&values), Temperature::Hot), FieldType::Float);
+        bench_aggregate(
+            criterion,
+            &case,
+            &tidemark_encode(Values::Float(&values), Temperature::Hot),
+            FieldType::Float,
+        );
         compare(
             criterion,
             &case,

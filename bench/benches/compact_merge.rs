@@ -76,7 +76,7 @@ impl Load {
     }
 }
 
-async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Duration {
+async fn run_background_work(store: &Store<SimDisk>, now_ns: u64) -> Duration {
     let start = Instant::now();
     while let Ok(Step::More) = black_box(store.background_step(now_ns, 1 << 20).await) {}
     start.elapsed()
@@ -104,9 +104,9 @@ async fn measure(load: Load) -> (Duration, Duration) {
             }
             now += 6 * SECOND;
             before += last;
-            last = settle(&store, now).await;
+            last = run_background_work(&store, now).await;
         }
-        (before, last + settle(&store, now + 20 * SECOND).await)
+        (before, last + run_background_work(&store, now + 20 * SECOND).await)
     };
     let committing = async {
         store.commit_loop().await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tidemark::write::router::Router;
 use tidemark_engine::model::{ShardGroupId, ShardId};
-use tidemark_line_protocol::{Flow, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step};
+use tidemark_line_protocol::{Flow, Options, Parser, Point, Precision, Rejection, Scratch, Sink, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 const LINES: usize = 10_000;
@@ -113,7 +113,7 @@ impl Sink for Count {
         Flow::Continue
     }
 
-    fn refuse(&mut self, _line: u32, _reason: &Refusal<'_>) {}
+    fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}
 }
 
 fn options() -> Options {
@@ -141,7 +141,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
             start: START - week,
             end: START + week,
             deleted_at: None,
-            registrar: Default::default(),
+            type_authority: Default::default(),
             shards: (0..2)
                 .map(|shard| ShardInfo { id: ShardId(shard), epoch: 0, owners: Vec::new() })
                 .collect(),

@@ -80,8 +80,8 @@ fn request(kind: PartialKind, window: Option<Window>, dimensions: &[&str]) -> Sc
 }
 
 async fn run(reader: &TsmReader<SimDisk>, request: ScanRequest) -> usize {
-    let files = vec![FileSource { reader: reader.clone(), masks: None, held: None }];
-    let mut scan = Scan::over(vec![ShardSources::of_files(files)], request, None)
+    let files = vec![FileSource { reader: reader.clone(), masks: None, pinned: None }];
+    let mut scan = Scan::from_sources(vec![ShardSources::from_files(files)], request, None)
         .await
         .expect("failed to start the scan");
     let mut chunks = 0;
@@ -109,7 +109,7 @@ fn scans(c: &mut Criterion) {
     }
     group.bench_function("rows, limit 1, descending", |b| {
         let mut request = request(PartialKind::Last, None, &[]);
-        request.output = ScanOutput::Rows { limit: 1, ahead: false };
+        request.output = ScanOutput::Rows { limit: 1, lookahead: false };
         request.descending = true;
         b.iter(|| black_box(block_on(run(&reader, request.clone()))))
     });
@@ -127,9 +127,8 @@ fn kernels(c: &mut Criterion) {
     group.bench_function("sum of floats", |b| {
         b.iter(|| kernel::sum_floats(black_box(&floats), None, 0..1024))
     });
-    group.bench_function("least integer", |b| b.iter(|| kernel::least(black_box(&integers), None, 0..1024)));
-    group
-        .bench_function("greatest float", |b| b.iter(|| kernel::greatest(black_box(&floats), None, 0..1024)));
+    group.bench_function("least integer", |b| b.iter(|| kernel::argmin(black_box(&integers), None, 0..1024)));
+    group.bench_function("greatest float", |b| b.iter(|| kernel::argmax(black_box(&floats), None, 0..1024)));
     group.finish();
 }
 

@@ -19,17 +19,17 @@ use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay};
 
 /// A disk that counts and discards all written bytes.
 #[derive(Clone, Default)]
-struct Void {
+struct NullDisk {
     written: Rc<Cell<u64>>,
 }
 
-struct VoidFile(Void);
+struct NullFile(NullDisk);
 
-impl Disk for Void {
-    type File = VoidFile;
+impl Disk for NullDisk {
+    type File = NullFile;
 
-    async fn open(&self, _: &str, _: OpenMode) -> Result<VoidFile> {
-        Ok(VoidFile(self.clone()))
+    async fn open(&self, _: &str, _: OpenMode) -> Result<NullFile> {
+        Ok(NullFile(self.clone()))
     }
 
     async fn rename(&self, _: &str, _: &str) -> Result<()> {
@@ -61,7 +61,7 @@ impl Disk for Void {
     }
 }
 
-impl DiskFile for VoidFile {
+impl DiskFile for NullFile {
     async fn read_at(&self, _: u64, _: usize) -> Result<Vec<u8>> {
         Ok(Vec::new())
     }
@@ -115,7 +115,7 @@ fn batch(points: u64) -> Batch {
     builder.finish(1, 1)
 }
 
-fn wal(disk: &Void, compression: Compression) -> Wal<Void> {
+fn wal(disk: &NullDisk, compression: Compression) -> Wal<NullDisk> {
     let journal = JournalOptions { compression, ..JournalOptions::preallocated() };
     let options = WalOptions { journal, live_bytes_max: u64::MAX };
     let (wal, _) = block_on(async { WalReplay::open(disk.clone(), 1, options).await?.finish(0).await })
@@ -128,8 +128,8 @@ fn append(criterion: &mut Criterion) {
     for points in [100, 1000, 5000] {
         let batch = batch(points);
         group.throughput(Throughput::Elements(points));
-        for (name, compression) in [("plain", Compression::Never), ("lz4", Compression::WhenItPays)] {
-            let disk = Void::default();
+        for (name, compression) in [("plain", Compression::Never), ("lz4", Compression::Adaptive)] {
+            let disk = NullDisk::default();
             let wal = wal(&disk, compression);
             let (shard, group_id) = (ShardId(1), ShardGroupId(1));
             let id = BenchmarkId::new(name, points);
@@ -137,9 +137,9 @@ fn append(criterion: &mut Criterion) {
                 bencher.iter(|| {
                     let entry = Entry::Write { shard, group: group_id, batch: batch.as_bytes() };
                     let sequence = block_on(wal.append(&[entry])).expect("the null disk cannot fail");
-                    wal.snapshotted(shard, sequence);
+                    wal.mark_snapshotted(shard, sequence);
                     if wal.stats().segments_now > 4 {
-                        block_on(wal.upkeep()).expect("the null disk cannot fail");
+                        block_on(wal.run_maintenance()).expect("the null disk cannot fail");
                     }
                 });
             });

@@ -13,10 +13,10 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 pub struct Client {
     address: String,
     stream: Option<TcpStream>,
-    incoming: Incoming,
+    incoming: ReadBuffer,
 }
 
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub body: Vec<u8>,
     /// The `Retry-After` header, in seconds.
@@ -30,15 +30,15 @@ struct Head {
 
 impl Client {
     pub fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), stream: None, incoming: Incoming::default() }
+        Self { address: address.to_owned(), stream: None, incoming: ReadBuffer::default() }
     }
 
-    pub fn get(&mut self, path: &str) -> Result<Answer, String> {
-        self.collected("GET", path, "", b"")
+    pub fn get(&mut self, path: &str) -> Result<Response, String> {
+        self.request_buffered("GET", path, "", b"")
     }
 
-    pub fn post(&mut self, path: &str, headers: &str, body: &[u8]) -> Result<Answer, String> {
-        self.collected("POST", path, headers, body)
+    pub fn post(&mut self, path: &str, headers: &str, body: &[u8]) -> Result<Response, String> {
+        self.request_buffered("POST", path, headers, body)
     }
 
     /// Sends a POST request, passes the response body to `on_chunk` as it arrives, and returns the status.
@@ -48,23 +48,30 @@ impl Client {
         path: &str,
         headers: &str,
         body: &[u8],
-        piece: &mut dyn FnMut(&[u8]),
+        on_chunk: &mut dyn FnMut(&[u8]),
     ) -> Result<u16, String> {
-        self.request("POST", path, headers, body, piece).map(|head| head.status)
+        self.request("POST", path, headers, body, on_chunk).map(|head| head.status)
     }
 
     /// Executes an InfluxQL statement and returns the response body.
     pub fn query(&mut self, database: &str, statement: &str) -> Result<String, String> {
         let path = format!("/query?db={}&q={}", encode(database), encode(statement));
-        let answer = self.post(&path, "", b"")?;
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        if answer.status == 200 { Ok(text) } else { Err(format!("{}: {text}", answer.status)) }
+        let response = self.post(&path, "", b"")?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        if response.status == 200 { Ok(text) } else { Err(format!("{}: {text}", response.status)) }
     }
 
-    fn collected(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<Answer, String> {
-        let mut answer = Vec::new();
-        let head = self.request(method, path, headers, body, &mut |piece| answer.extend_from_slice(piece))?;
-        Ok(Answer { status: head.status, body: answer, retry_after: head.retry_after })
+    fn request_buffered(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> Result<Response, String> {
+        let mut response_body = Vec::new();
+        let head =
+            self.request(method, path, headers, body, &mut |chunk| response_body.extend_from_slice(chunk))?;
+        Ok(Response { status: head.status, body: response_body, retry_after: head.retry_after })
     }
 
     fn request(
@@ -73,7 +80,7 @@ impl Client {
         path: &str,
         headers: &str,
         body: &[u8],
-        piece: &mut dyn FnMut(&[u8]),
+        on_chunk: &mut dyn FnMut(&[u8]),
     ) -> Result<Head, String> {
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n{headers}\r\n",
@@ -81,11 +88,11 @@ impl Client {
             body.len()
         );
         let fresh = self.stream.is_none();
-        match self.exchange(&head, body, piece) {
+        match self.exchange(&head, body, on_chunk) {
             Err(_) if !fresh => {
                 // The server may have closed the idle connection.
                 self.stream = None;
-                self.exchange(&head, body, piece)
+                self.exchange(&head, body, on_chunk)
             }
             result => result,
         }
@@ -95,7 +102,12 @@ impl Client {
         })
     }
 
-    fn exchange(&mut self, head: &str, body: &[u8], piece: &mut dyn FnMut(&[u8])) -> std::io::Result<Head> {
+    fn exchange(
+        &mut self,
+        head: &str,
+        body: &[u8],
+        on_chunk: &mut dyn FnMut(&[u8]),
+    ) -> std::io::Result<Head> {
         if self.stream.is_none() {
             let stream = TcpStream::connect(&self.address)?;
             stream.set_nodelay(true)?;
@@ -107,19 +119,19 @@ impl Client {
         let stream = self.stream.as_mut().expect("connected above");
         stream.write_all(head.as_bytes())?;
         stream.write_all(body)?;
-        read_answer(stream, &mut self.incoming, piece)
+        read_response(stream, &mut self.incoming, on_chunk)
     }
 }
 
-fn read_answer(
+fn read_response(
     stream: &mut TcpStream,
-    incoming: &mut Incoming,
-    piece: &mut dyn FnMut(&[u8]),
+    incoming: &mut ReadBuffer,
+    on_chunk: &mut dyn FnMut(&[u8]),
 ) -> std::io::Result<Head> {
     let (head_bytes, status, length, chunked, retry_after) = loop {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut response = httparse::Response::new(&mut headers);
-        match response.parse(incoming.here()).map_err(std::io::Error::other)? {
+        match response.parse(incoming.unread()).map_err(std::io::Error::other)? {
             httparse::Status::Complete(head) => {
                 let find = |name: &str| {
                     response
@@ -136,57 +148,57 @@ fn read_answer(
             httparse::Status::Partial => incoming.fill(stream)?,
         }
     };
-    incoming.take(head_bytes);
+    incoming.consume(head_bytes);
     if chunked {
         loop {
             let line = loop {
-                match incoming.here().windows(2).position(|pair| pair == b"\r\n") {
+                match incoming.unread().windows(2).position(|pair| pair == b"\r\n") {
                     Some(at) => break at,
                     None => incoming.fill(stream)?,
                 }
             };
-            let text = String::from_utf8_lossy(&incoming.here()[..line]).into_owned();
+            let text = String::from_utf8_lossy(&incoming.unread()[..line]).into_owned();
             let size = usize::from_str_radix(text.split(';').next().unwrap_or("").trim(), 16)
                 .map_err(std::io::Error::other)?;
-            incoming.take(line + 2);
-            hand_on(stream, incoming, size, piece)?;
-            while incoming.here().len() < 2 {
+            incoming.consume(line + 2);
+            stream_body(stream, incoming, size, on_chunk)?;
+            while incoming.unread().len() < 2 {
                 incoming.fill(stream)?;
             }
-            incoming.take(2);
+            incoming.consume(2);
             if size == 0 {
                 break;
             }
         }
     } else {
         let length = if status == 204 { 0 } else { length.unwrap_or(0) };
-        hand_on(stream, incoming, length, piece)?;
+        stream_body(stream, incoming, length, on_chunk)?;
     }
     Ok(Head { status, retry_after })
 }
 
 /// Passes the next `left` bytes to `on_chunk` as they arrive.
-fn hand_on(
+fn stream_body(
     stream: &mut TcpStream,
-    incoming: &mut Incoming,
+    incoming: &mut ReadBuffer,
     mut left: usize,
-    piece: &mut dyn FnMut(&[u8]),
+    on_chunk: &mut dyn FnMut(&[u8]),
 ) -> std::io::Result<()> {
     while left > 0 {
-        if incoming.here().is_empty() {
+        if incoming.unread().is_empty() {
             incoming.fill(stream)?;
         }
-        let here = incoming.here().len().min(left);
-        piece(&incoming.here()[..here]);
-        incoming.take(here);
-        left -= here;
+        let available = incoming.unread().len().min(left);
+        on_chunk(&incoming.unread()[..available]);
+        incoming.consume(available);
+        left -= available;
     }
     Ok(())
 }
 
 /// Received bytes that have not been consumed. The backing memory is zeroed once, not on every read.
 #[derive(Default)]
-struct Incoming {
+struct ReadBuffer {
     bytes: Vec<u8>,
     /// The unconsumed bytes are `bytes[start..end]`.
     start: usize,
@@ -196,12 +208,12 @@ struct Incoming {
 /// The minimum free space for each read.
 const READ_BYTES: usize = 256 * 1024;
 
-impl Incoming {
-    fn here(&self) -> &[u8] {
+impl ReadBuffer {
+    fn unread(&self) -> &[u8] {
         &self.bytes[self.start..self.end]
     }
 
-    fn take(&mut self, bytes: usize) {
+    fn consume(&mut self, bytes: usize) {
         self.start += bytes;
     }
 

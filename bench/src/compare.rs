@@ -29,26 +29,26 @@ pub fn run(options: &Options) -> Result<(), String> {
     if let Some(name) = names_in(&options.right)?.iter().find(|name| names.binary_search(name).is_err()) {
         return Err(format!("{}: missing from the other directory", options.right.join(name).display()));
     }
-    let (mut different, mut marked) = (0, 0);
+    let (mut different, mut stale_flags) = (0, 0);
     for name in &names {
         let (mut left, mut right) = (read(&options.left.join(name))?, read(&options.right.join(name))?);
-        marked += u32::from(without_stale_marks(&mut left, &mut right));
+        stale_flags += u32::from(remove_stale_partial_flags(&mut left, &mut right));
         if let Some(what) = difference(&left, &right, options.ulp, "") {
             different += 1;
             println!("{}: {what}", name.to_string_lossy());
         }
     }
     println!("{} responses, {different} different", names.len());
-    if marked > 0 {
-        println!("{marked} with a stale \"partial\": true on a series of more than {PIECE_ROWS} rows");
+    if stale_flags > 0 {
+        println!("{stale_flags} with a stale \"partial\": true on a series of more than {CHUNK_ROWS} rows");
     }
     if different == 0 { Ok(()) } else { Err("responses differ".to_owned()) }
 }
 
 /// Returns the sorted file names in a directory.
-fn names_in(folder: &Path) -> Result<Vec<OsString>, String> {
-    let text = |error: std::io::Error| format!("{}: {error}", folder.display());
-    let entries = std::fs::read_dir(folder).map_err(text)?;
+fn names_in(dir: &Path) -> Result<Vec<OsString>, String> {
+    let text = |error: std::io::Error| format!("{}: {error}", dir.display());
+    let entries = std::fs::read_dir(dir).map_err(text)?;
     let mut names: Vec<_> =
         entries.map(|entry| Ok(entry?.file_name())).collect::<Result<_, _>>().map_err(text)?;
     names.sort();
@@ -62,22 +62,22 @@ fn read(path: &Path) -> Result<Value, String> {
 
 /// The number of rows in a server's internal result chunk. InfluxDB 1.6 concatenates the chunks but keeps the
 /// first one's `partial` flag.
-const PIECE_ROWS: usize = 10_000;
+const CHUNK_ROWS: usize = 10_000;
 
 /// Removes the `partial` flag from each series that is longer than one chunk and has the flag in only one
 /// response. Returns whether any flag was removed.
-fn without_stale_marks(left: &mut Value, right: &mut Value) -> bool {
-    fn series(answer: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
+fn remove_stale_partial_flags(left: &mut Value, right: &mut Value) -> bool {
+    fn series(response: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
         fn items<'a>(value: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut Value> {
             value.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten()
         }
-        items(answer, "results").flat_map(|result| items(result, "series")).filter_map(Value::as_object_mut)
+        items(response, "results").flat_map(|result| items(result, "series")).filter_map(Value::as_object_mut)
     }
     let mut is_found = false;
     for (left, right) in series(left).zip(series(right)) {
         let (marked, other) = if left.contains_key("partial") { (left, right) } else { (right, left) };
         let rows = marked.get("values").and_then(Value::as_array).map_or(0, Vec::len);
-        if rows > PIECE_ROWS
+        if rows > CHUNK_ROWS
             && marked.get("partial") == Some(&Value::Bool(true))
             && !other.contains_key("partial")
         {
@@ -107,7 +107,7 @@ fn difference(left: &Value, right: &Value, ulp: u64, at: &str) -> Option<String>
         (Value::Number(left), Value::Number(right)) if left == right => None,
         (Value::Number(left), Value::Number(right)) => {
             let near = match (left.as_f64(), right.as_f64()) {
-                (Some(a), Some(b)) => !(left.is_i64() && right.is_i64()) && steps_between(a, b) <= ulp,
+                (Some(a), Some(b)) => !(left.is_i64() && right.is_i64()) && ulp_distance(a, b) <= ulp,
                 _ => false,
             };
             (!near).then(|| format!("{at}: {left} and {right}"))
@@ -125,7 +125,7 @@ fn short(value: &Value) -> String {
 }
 
 /// Returns the distance between two floats in units in the last place.
-fn steps_between(a: f64, b: f64) -> u64 {
+fn ulp_distance(a: f64, b: f64) -> u64 {
     let ordered = |value: f64| {
         let bits = value.to_bits() as i64;
         if bits < 0 { i64::MIN.wrapping_sub(bits) } else { bits }
@@ -150,13 +150,13 @@ mod tests {
         );
         assert!(difference(&json!([1]), &json!([1, 2]), 16, "").is_some());
         assert!(difference(&json!(null), &json!(0), 16, "").is_some());
-        assert_eq!(steps_between(0.0, -0.0), 0);
-        assert_eq!(steps_between(f64::from_bits(2), -f64::from_bits(3)), 5);
-        assert_eq!(steps_between(-1.0, f64::from_bits((-1.0f64).to_bits() + 4)), 4);
+        assert_eq!(ulp_distance(0.0, -0.0), 0);
+        assert_eq!(ulp_distance(f64::from_bits(2), -f64::from_bits(3)), 5);
+        assert_eq!(ulp_distance(-1.0, f64::from_bits((-1.0f64).to_bits() + 4)), 4);
     }
 
     #[test]
-    fn floats_may_lie_as_far_apart_as_is_said_and_integers_not_at_all() {
+    fn ulp_tolerance_applies_only_to_floats() {
         let apart = |steps: u64| f64::from_bits(1.5f64.to_bits() + steps);
         assert_eq!(difference(&json!(1.5), &json!(apart(16)), 16, ""), None);
         let text =
@@ -172,49 +172,49 @@ mod tests {
     }
 
     /// Calls [`run`] on two directories that contain the given (name, content) files.
-    fn ran(left: &[(&str, &str)], right: &[(&str, &str)]) -> Result<(), String> {
+    fn compare_dirs(left: &[(&str, &str)], right: &[(&str, &str)]) -> Result<(), String> {
         static RUNS: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let run_number = RUNS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("compare-{}-{run_number}", std::process::id()));
+        let dir = std::env::temp_dir().join(format!("compare-{}-{run_number}", std::process::id()));
         for (side, files) in [("left", left), ("right", right)] {
-            std::fs::create_dir_all(folder.join(side)).expect("failed to create the directory");
+            std::fs::create_dir_all(dir.join(side)).expect("failed to create the directory");
             for (name, text) in files {
-                std::fs::write(folder.join(side).join(name), text).expect("written");
+                std::fs::write(dir.join(side).join(name), text).expect("written");
             }
         }
-        let options = Options { left: folder.join("left"), right: folder.join("right"), ulp: 16 };
+        let options = Options { left: dir.join("left"), right: dir.join("right"), ulp: 16 };
         let result = run(&options);
-        std::fs::remove_dir_all(folder).expect("removed");
+        std::fs::remove_dir_all(dir).expect("removed");
         result
     }
 
     #[test]
-    fn answers_are_equal_only_if_both_sides_have_all_of_them() {
+    fn both_directories_must_have_the_same_responses() {
         let (one, other) = (("a", "{\"v\":[1]}"), ("b", "{}"));
-        assert_eq!(ran(&[one, other], &[other, one]), Ok(()));
+        assert_eq!(compare_dirs(&[one, other], &[other, one]), Ok(()));
         let many = ["c", "a", "e", "b", "d"].map(|name| (name, "{}"));
-        assert_eq!(ran(&many, &many), Ok(()));
-        assert_eq!(ran(&[one], &[("a", "{\"v\":[2]}")]), Err("responses differ".to_owned()));
-        assert!(ran(&[one, other], &[one, ("b", "[]")]).is_err());
-        assert!(ran(&[one, other], &[one]).is_err_and(|error| error.contains("right/b")));
+        assert_eq!(compare_dirs(&many, &many), Ok(()));
+        assert_eq!(compare_dirs(&[one], &[("a", "{\"v\":[2]}")]), Err("responses differ".to_owned()));
+        assert!(compare_dirs(&[one, other], &[one, ("b", "[]")]).is_err());
+        assert!(compare_dirs(&[one, other], &[one]).is_err_and(|error| error.contains("right/b")));
         assert!(
-            ran(&[one], &[one, other])
+            compare_dirs(&[one], &[one, other])
                 .is_err_and(|error| error.ends_with("right/b: missing from the other directory"))
         );
-        assert!(ran(&[], &[]).is_err_and(|error| error.ends_with("left: no saved responses")));
-        assert!(ran(&[("a", "no JSON")], &[one]).is_err());
+        assert!(compare_dirs(&[], &[]).is_err_and(|error| error.ends_with("left: no saved responses")));
+        assert!(compare_dirs(&[("a", "no JSON")], &[one]).is_err());
     }
 
     #[test]
-    fn a_member_that_only_one_answer_has_is_told_from_either_side() {
+    fn missing_key_is_reported_for_either_side() {
         let (less, more) = (json!({"a": 1}), json!({"a": 1, "b": 2}));
         assert_eq!(difference(&less, &more, 16, "").as_deref(), Some(".b is missing on the left"));
         assert_eq!(difference(&more, &less, 16, "").as_deref(), Some(".b is missing on the right"));
     }
 
     #[test]
-    fn a_mark_left_on_a_whole_series_is_no_difference_but_a_mark_on_a_cut_one_is() {
-        let answer = |rows: usize, is_partial: bool| {
+    fn partial_flag_is_ignored_only_on_long_series() {
+        let response = |rows: usize, is_partial: bool| {
             let mut series = json!({"name": "cpu", "values": vec![json!([1, 2]); rows]});
             if is_partial {
                 series["partial"] = json!(true);
@@ -222,12 +222,12 @@ mod tests {
             json!({"results": [{"statement_id": 0, "series": [series]}]})
         };
         let compared = |mut left: Value, mut right: Value| {
-            (without_stale_marks(&mut left, &mut right), difference(&left, &right, 16, "").is_some())
+            (remove_stale_partial_flags(&mut left, &mut right), difference(&left, &right, 16, "").is_some())
         };
-        assert_eq!(compared(answer(10_001, false), answer(10_001, true)), (true, false));
-        assert_eq!(compared(answer(10_001, true), answer(10_001, false)), (true, false));
-        assert_eq!(compared(answer(10_000, false), answer(10_000, true)), (false, true));
-        assert_eq!(compared(answer(10_001, true), answer(10_001, true)), (false, false));
-        assert!(compared(answer(10_001, true), answer(10_002, false)).1);
+        assert_eq!(compared(response(10_001, false), response(10_001, true)), (true, false));
+        assert_eq!(compared(response(10_001, true), response(10_001, false)), (true, false));
+        assert_eq!(compared(response(10_000, false), response(10_000, true)), (false, true));
+        assert_eq!(compared(response(10_001, true), response(10_001, true)), (false, false));
+        assert!(compared(response(10_001, true), response(10_002, false)).1);
     }
 }

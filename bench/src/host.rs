@@ -110,7 +110,7 @@ fn read(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_sample_holds_this_machine_s_cpu_and_memory() {
+    fn sample_includes_cpu_and_memory() {
         let lines: Vec<String> =
             super::sample_host().iter().filter_map(|point| point.to_line().ok()).collect();
         assert!(lines.iter().any(|line| line.starts_with("cpu,cpu=total user=")), "{lines:?}");

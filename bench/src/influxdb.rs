@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use clap::Args;
 use tidemark_engine::model::ColumnData;
-use tidemark_tools::tsm1::meta::{Catalogue, Database, Group, Policy, Shard};
+use tidemark_tools::tsm1::meta::{Database, Group, InfluxMeta, Policy, Shard};
 use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 
 const SECOND: i64 = 1_000_000_000;
@@ -65,8 +65,8 @@ fn write(options: &Options) -> io::Result<()> {
         continuous_queries: Vec::new(),
     };
     let databases = vec![database];
-    let catalogue = Catalogue { databases, last_group_id: 1, last_shard_id: 1, ..Catalogue::default() };
+    let metadata = InfluxMeta { databases, last_group_id: 1, last_shard_id: 1, ..InfluxMeta::default() };
     let meta = options.folder.join("meta");
     fs::create_dir_all(&meta)?;
-    fs::write(meta.join("meta.db"), catalogue.to_bytes())
+    fs::write(meta.join("meta.db"), metadata.to_bytes())
 }

@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::client::{Client, encode};
 use crate::process::{self, Process};
 use crate::report::Report;
-use crate::workload::{self, Body, Shape};
+use crate::workload::{self, Body, Workload};
 use crate::{Dialect, Target};
 
 #[derive(Args)]
@@ -21,7 +21,7 @@ pub struct Options {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    shape: Shape,
+    shape: Workload,
     /// Lines per request.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
@@ -75,10 +75,10 @@ enum Transport {
 }
 
 /// The statistics of one connection.
-struct Seen {
+struct ConnectionStats {
     latency_us: Histogram<u64>,
     /// The latencies of the requests that overlapped a compaction.
-    merging_us: Histogram<u64>,
+    compacting_us: Histogram<u64>,
     retries: u64,
     errors: u64,
     first_error: Option<String>,
@@ -113,7 +113,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let cpu = || server.iter().chain(&others).map(Process::cpu_seconds).sum::<f64>();
     let threads_before = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     let (cpu_before, started) = (cpu(), Instant::now());
-    let seen = drive(options, &bodies);
+    let stats = send_all(options, &bodies);
     let (elapsed, cpu_acknowledged) = (started.elapsed().as_secs_f64(), cpu() - cpu_before);
     let threads_after = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     std::thread::sleep(Duration::from_secs(options.settle));
@@ -121,9 +121,9 @@ pub fn run(options: &Options) -> Result<(), String> {
 
     let (mut latency, mut merging) = (histogram(), histogram());
     let (mut retries, mut errors, mut first_error) = (0, 0, None);
-    for one in seen {
+    for one in stats {
         let _ = latency.add(&one.latency_us);
-        let _ = merging.add(&one.merging_us);
+        let _ = merging.add(&one.compacting_us);
         retries += one.retries;
         errors += one.errors;
         first_error = first_error.or(one.first_error);
@@ -134,43 +134,43 @@ pub fn run(options: &Options) -> Result<(), String> {
         .text("load", format!("{:?} {} x {}", options.shape.kind, options.shape.hosts, options.shape.steps));
     report.count("lines", lines);
     report.count("values", values);
-    report.figure("seconds", elapsed);
-    report.figure("values_per_second", values as f64 / elapsed);
-    report.figure("megabytes_per_second", input_bytes as f64 / elapsed / 1e6);
+    report.number("seconds", elapsed);
+    report.number("values_per_second", values as f64 / elapsed);
+    report.number("megabytes_per_second", input_bytes as f64 / elapsed / 1e6);
     for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
-        report.figure(&format!("batch_ms_{name}"), latency.value_at_quantile(quantile) as f64 / 1e3);
+        report.number(&format!("batch_ms_{name}"), latency.value_at_quantile(quantile) as f64 / 1e3);
     }
     if options.compactions {
         let mut quiet = latency.clone();
         let _ = quiet.subtract(&merging);
         for (name, part) in [("merging", &merging), ("quiet", &quiet)] {
             report.count(&format!("batches_{name}"), part.len());
-            report.figure(&format!("batch_ms_p50_{name}"), part.value_at_quantile(0.5) as f64 / 1e3);
-            report.figure(&format!("batch_ms_p99_{name}"), part.value_at_quantile(0.99) as f64 / 1e3);
+            report.number(&format!("batch_ms_p50_{name}"), part.value_at_quantile(0.5) as f64 / 1e3);
+            report.number(&format!("batch_ms_p99_{name}"), part.value_at_quantile(0.99) as f64 / 1e3);
         }
     }
     let millions = values as f64 / 1e6;
-    report.figure("cpu_s_per_million_values", cpu_acknowledged / millions);
-    report.figure("cpu_s_per_million_values_settled", cpu_settled / millions);
+    report.number("cpu_s_per_million_values", cpu_acknowledged / millions);
+    report.number("cpu_s_per_million_values_settled", cpu_settled / millions);
     let spent = spent_by_thread(&threads_before, &threads_after);
     report.text("busiest_threads", busiest(&spent));
     if let Some(share) = busiest_core_over_mean(&spent) {
-        report.figure("busiest_core_over_mean", share);
+        report.number("busiest_core_over_mean", share);
     }
     if let Some(server) = &server {
         let (now, peak) = server.memory();
-        report.figure("rss_mib", now as f64 / 1_048_576.0);
-        report.figure("rss_peak_mib", peak as f64 / 1_048_576.0);
+        report.number("rss_mib", now as f64 / 1_048_576.0);
+        report.number("rss_peak_mib", peak as f64 / 1_048_576.0);
     }
-    if let Some(folder) = &target.data_dir {
-        let bytes = process::disk_bytes(folder);
+    if let Some(dir) = &target.data_dir {
+        let bytes = process::disk_bytes(dir);
         report.count("disk_bytes", bytes);
-        report.figure("disk_bytes_per_value", bytes as f64 / values as f64);
+        report.number("disk_bytes_per_value", bytes as f64 / values as f64);
     }
     report.count("retries", retries);
     report.count("errors", errors);
     let expected = u64::from(options.shape.hosts) * u64::from(options.shape.steps);
-    let counted = if options.no_verify { None } else { Some(count_back(&mut client, options)?) };
+    let counted = if options.no_verify { None } else { Some(count_stored_points(&mut client, options)?) };
     if let Some(counted) = counted {
         report.count("points_expected", expected);
         report.count("points_counted", counted);
@@ -234,7 +234,7 @@ fn compress(bodies: Vec<Body>) -> Result<Vec<Body>, String> {
 }
 
 /// Sends all bodies. Each connection takes the next unsent body.
-fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
+fn send_all(options: &Options, bodies: &[Body]) -> Vec<ConnectionStats> {
     let next = AtomicUsize::new(0);
     let sent_lines = AtomicU64::new(0);
     let bar = ProgressBar::new(bodies.len() as u64);
@@ -242,10 +242,10 @@ fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
         bar.set_style(style);
     }
     let started = Instant::now();
-    let watch = MergeWatch::default();
-    let seen = std::thread::scope(|scope| {
+    let watch = CompactionMonitor::default();
+    let stats = std::thread::scope(|scope| {
         if options.compactions {
-            scope.spawn(|| watch.follow(&options.target.address));
+            scope.spawn(|| watch.poll(&options.target.address));
         }
         let nodes: Vec<&str> = std::iter::once(&options.target.address)
             .chain(&options.other_nodes)
@@ -255,46 +255,48 @@ fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
         let workers: Vec<_> = (0..options.connections)
             .map(|at| Sender::new(options, nodes[at % nodes.len()]))
             .map(|sender| {
-                scope.spawn(move || work(options, sender, bodies, next, sent_lines, started, bar, watch))
+                scope.spawn(move || {
+                    run_connection(options, sender, bodies, next, sent_lines, started, bar, watch)
+                })
             })
             .collect();
-        let seen = workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
-        watch.is_over.store(true, Ordering::Relaxed);
-        seen
+        let stats = workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
+        watch.is_done.store(true, Ordering::Relaxed);
+        stats
     });
     bar.finish_and_clear();
-    seen
+    stats
 }
 
 /// Polls the server's metrics to track whether a compaction is running.
 #[derive(Default)]
-struct MergeWatch {
-    is_merging: AtomicBool,
-    is_over: AtomicBool,
+struct CompactionMonitor {
+    is_compacting: AtomicBool,
+    is_done: AtomicBool,
 }
 
 /// Any compaction that noticeably slows requests lasts longer than this.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl MergeWatch {
-    fn follow(&self, address: &str) {
+impl CompactionMonitor {
+    fn poll(&self, address: &str) {
         let mut client = Client::new(address);
-        while !self.is_over.load(Ordering::Relaxed) {
-            let metrics = client.get("/metrics").map(|answer| answer.body).unwrap_or_default();
-            let is_merging = String::from_utf8_lossy(&metrics)
+        while !self.is_done.load(Ordering::Relaxed) {
+            let metrics = client.get("/metrics").map(|response| response.body).unwrap_or_default();
+            let is_compacting = String::from_utf8_lossy(&metrics)
                 .lines()
                 .any(|line| line.starts_with("tidemark_compactions{") && !line.ends_with(" 0"));
-            self.is_merging.store(is_merging, Ordering::Relaxed);
-            std::thread::sleep(LOOK_EVERY);
+            self.is_compacting.store(is_compacting, Ordering::Relaxed);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn is_merging(&self) -> bool {
-        self.is_merging.load(Ordering::Relaxed)
+    fn is_compacting(&self) -> bool {
+        self.is_compacting.load(Ordering::Relaxed)
     }
 }
 
-fn work(
+fn run_connection(
     options: &Options,
     mut sender: Sender,
     bodies: &[Body],
@@ -302,30 +304,35 @@ fn work(
     sent_lines: &AtomicU64,
     started: Instant,
     bar: &ProgressBar,
-    watch: &MergeWatch,
-) -> Seen {
-    let mut seen =
-        Seen { latency_us: histogram(), merging_us: histogram(), retries: 0, errors: 0, first_error: None };
+    watch: &CompactionMonitor,
+) -> ConnectionStats {
+    let mut stats = ConnectionStats {
+        latency_us: histogram(),
+        compacting_us: histogram(),
+        retries: 0,
+        errors: 0,
+        first_error: None,
+    };
     while let Some(body) = bodies.get(next.fetch_add(1, Ordering::Relaxed)) {
         if options.rate > 0 {
             let before = sent_lines.fetch_add(u64::from(body.lines), Ordering::Relaxed);
             let due = Duration::from_secs_f64(before as f64 / options.rate as f64);
             std::thread::sleep(due.saturating_sub(started.elapsed()));
         }
-        let (begun, was_merging) = (Instant::now(), watch.is_merging());
-        let result = sender.send(body, &mut seen.retries);
+        let (begun, was_compacting) = (Instant::now(), watch.is_compacting());
+        let result = sender.send(body, &mut stats.retries);
         let elapsed_us = begun.elapsed().as_micros() as u64;
-        let _ = seen.latency_us.record(elapsed_us);
-        if was_merging || watch.is_merging() {
-            let _ = seen.merging_us.record(elapsed_us);
+        let _ = stats.latency_us.record(elapsed_us);
+        if was_compacting || watch.is_compacting() {
+            let _ = stats.compacting_us.record(elapsed_us);
         }
         if let Err(error) = result {
-            seen.errors += 1;
-            seen.first_error.get_or_insert(error);
+            stats.errors += 1;
+            stats.first_error.get_or_insert(error);
         }
         bar.inc(1);
     }
-    seen
+    stats
 }
 
 /// One connection.
@@ -351,15 +358,15 @@ impl Sender {
     fn send(&mut self, body: &Body, retries: &mut u64) -> Result<(), String> {
         match self {
             Self::Http { client, path, headers } => loop {
-                let answer = client.post(path, headers, &body.bytes)?;
-                match answer.status {
+                let response = client.post(path, headers, &body.bytes)?;
+                match response.status {
                     200 | 204 => return Ok(()),
                     503 => {
                         *retries += 1;
-                        let wait = answer.retry_after.map_or(100, |seconds| (seconds * 1_000).min(1_000));
+                        let wait = response.retry_after.map_or(100, |seconds| (seconds * 1_000).min(1_000));
                         std::thread::sleep(Duration::from_millis(wait));
                     }
-                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&answer.body))),
+                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&response.body))),
                 }
             },
             Self::Tcp { address, stream } => {
@@ -368,22 +375,22 @@ impl Sender {
                     *stream = Some(BufReader::new(connected));
                 }
                 let stream = stream.as_mut().expect("connected above");
-                let mut answer = String::new();
+                let mut response = String::new();
                 stream
                     .get_mut()
                     .write_all(&body.bytes)
                     .and_then(|()| stream.get_mut().write_all(b"\n"))
-                    .and_then(|()| stream.read_line(&mut answer))
+                    .and_then(|()| stream.read_line(&mut response))
                     .map_err(|error| error.to_string())?;
-                if answer.starts_with("ok ") { Ok(()) } else { Err(answer) }
+                if response.starts_with("ok ") { Ok(()) } else { Err(response) }
             }
         }
     }
 }
 
 /// Queries the number of stored points of one field, which should equal hosts × steps.
-fn count_back(client: &mut Client, options: &Options) -> Result<u64, String> {
-    let (measurement, field) = options.shape.counted();
+fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, String> {
+    let (measurement, field) = options.shape.counted_field();
     match options.target.dialect {
         Dialect::Influx => {
             let statement = format!("SELECT count({field}) FROM {measurement}");
@@ -395,15 +402,15 @@ fn count_back(client: &mut Client, options: &Options) -> Result<u64, String> {
         Dialect::Victoria => {
             let shape = &options.shape;
             let span = i64::from(shape.steps) * i64::from(shape.interval) + 3_600;
-            let question = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
+            let promql = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
             let path = format!(
                 "/api/v1/query?nocache=1&query={}&time={}",
-                encode(&question),
+                encode(&promql),
                 shape.start + i64::from(shape.steps) * i64::from(shape.interval)
             );
-            let answer = client.get(&path)?;
+            let response = client.get(&path)?;
             let json: serde_json::Value =
-                serde_json::from_slice(&answer.body).map_err(|error| error.to_string())?;
+                serde_json::from_slice(&response.body).map_err(|error| error.to_string())?;
             let count =
                 json["data"]["result"][0]["value"][1].as_str().and_then(|text| text.parse::<f64>().ok());
             Ok(count.unwrap_or(0.0) as u64)

@@ -43,7 +43,7 @@ enum Command {
     /// Generates an InfluxDB data directory for import benchmarks.
     Influxdb(influxdb::Options),
     /// Prints the synthetic workload as line protocol.
-    Print(workload::Shape),
+    Print(workload::Workload),
 }
 
 /// The server under test.

@@ -23,12 +23,12 @@ use crate::client::{Client, encode};
 use crate::process::{Process, set_thread_nice, stolen_ticks};
 use crate::query::path;
 use crate::report::Report;
-use crate::shiftable_body::Moving;
-use crate::workload::{self, Random, Shape};
+use crate::shiftable_body::ShiftableBody;
+use crate::workload::{self, Random, Workload};
 use crate::{Dialect, Target, queries};
 
 /// The number of time steps generated in memory.
-const STEPS_MADE: u32 = 400;
+const GENERATED_STEPS: u32 = 400;
 
 #[derive(Args)]
 pub struct Options {
@@ -37,7 +37,7 @@ pub struct Options {
     /// The preloaded workload, which determines the hosts, the queried time ranges and the first new
     /// timestamp.
     #[command(flatten)]
-    shape: Shape,
+    shape: Workload,
     /// Queries to run in rotation.
     #[arg(
         long,
@@ -83,7 +83,7 @@ pub struct Options {
 }
 
 /// The write statistics of one phase.
-struct Written {
+struct WriteStats {
     latency_us: Histogram<u64>,
     lines: u64,
     seconds: f64,
@@ -92,27 +92,27 @@ struct Written {
 }
 
 /// The query latencies of one phase, in microseconds.
-struct Asked {
+struct QueryStats {
     all: Histogram<u64>,
-    by_question: Vec<Histogram<u64>>,
+    by_query: Vec<Histogram<u64>>,
 }
 
 /// The results of one round.
 struct Round {
-    alone: Written,
-    idle: Asked,
-    beside: Written,
-    loaded: Asked,
+    alone: WriteStats,
+    idle: QueryStats,
+    concurrent: WriteStats,
+    loaded: QueryStats,
     /// Steal time of all CPUs during the combined phase.
     stolen_ticks: u64,
 }
 
 impl Round {
-    fn batch_p99_times(&self) -> f64 {
-        ms(&self.beside.latency_us, 0.99) / ms(&self.alone.latency_us, 0.99)
+    fn batch_p99_ratio(&self) -> f64 {
+        ms(&self.concurrent.latency_us, 0.99) / ms(&self.alone.latency_us, 0.99)
     }
 
-    fn query_p99_times(&self) -> f64 {
+    fn query_p99_ratio(&self) -> f64 {
         ms(&self.loaded.all, 0.99) / ms(&self.idle.all, 0.99)
     }
 }
@@ -126,7 +126,7 @@ fn ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
 }
 
 /// Merges histograms into one.
-fn together<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Histogram<u64> {
+fn merge_histograms<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Histogram<u64> {
     let mut all = histogram();
     for histogram in histograms {
         let _ = all.add(histogram);
@@ -134,10 +134,10 @@ fn together<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Histogr
     all
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    let middle = figures.len() / 2;
-    if figures.len() % 2 == 1 { figures[middle] } else { (figures[middle - 1] + figures[middle]) / 2.0 }
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    let middle = values.len() / 2;
+    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
 }
 
 pub fn run(options: &Options) -> Result<(), String> {
@@ -145,17 +145,17 @@ pub fn run(options: &Options) -> Result<(), String> {
         return Err("mixed supports only --dialect influx".to_owned());
     }
     let shape = &options.shape;
-    let after = Shape {
+    let after = Workload {
         start: shape.start + i64::from(shape.steps) * i64::from(shape.interval),
-        steps: STEPS_MADE,
+        steps: GENERATED_STEPS,
         ..shape.clone()
     };
     // Each connection has its own bodies. Each pass advances them by the whole generated time span.
-    let mut bodies: Vec<Vec<Moving>> = (0..options.connections).map(|_| Vec::new()).collect();
+    let mut bodies: Vec<Vec<ShiftableBody>> = (0..options.connections).map(|_| Vec::new()).collect();
     for (at, body) in workload::generate(&after, options.batch).into_iter().enumerate() {
-        bodies[at % options.connections].push(Moving::new(body));
+        bodies[at % options.connections].push(ShiftableBody::new(body));
     }
-    let pass_ns = i64::from(STEPS_MADE) * i64::from(shape.interval) * 1_000_000_000;
+    let pass_ns = i64::from(GENERATED_STEPS) * i64::from(shape.interval) * 1_000_000_000;
     let mut passes: Vec<i64> = vec![0; options.connections];
     let time = Duration::from_secs(options.seconds);
     let server = Process::listening_on(&options.target.address);
@@ -169,143 +169,149 @@ pub fn run(options: &Options) -> Result<(), String> {
         settle();
         let alone = write(options, &mut bodies, &mut passes, pass_ns, rate, time)?;
         settle();
-        let idle = ask(options, &AtomicBool::new(false), time)?;
+        let idle = run_queries(options, &AtomicBool::new(false), time)?;
         let ended = AtomicBool::new(false);
         let stolen_before = stolen_ticks();
-        let (beside, loaded) = std::thread::scope(|scope| {
-            let asking = scope.spawn(|| ask(options, &ended, time * 4));
-            let beside = write(options, &mut bodies, &mut passes, pass_ns, rate, time);
+        let (concurrent, loaded) = std::thread::scope(|scope| {
+            let query_thread = scope.spawn(|| run_queries(options, &ended, time * 4));
+            let concurrent = write(options, &mut bodies, &mut passes, pass_ns, rate, time);
             ended.store(true, Ordering::Relaxed);
-            (beside, asking.join().expect("the query thread panicked"))
+            (concurrent, query_thread.join().expect("the query thread panicked"))
         });
         let stolen_ticks = stolen_ticks() - stolen_before;
-        rounds.push(Round { alone, idle, beside: beside?, loaded: loaded?, stolen_ticks });
+        rounds.push(Round { alone, idle, concurrent: concurrent?, loaded: loaded?, stolen_ticks });
     }
-    let mut report = report_of(options, &full, rate, &rounds);
+    let mut report = build_report(options, &full, rate, &rounds);
     if let Some(server) = &server {
-        report.figure("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
+        report.number("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
     }
     report.print(options.json);
     Ok(())
 }
 
-fn report_of(options: &Options, full: &Written, rate: f64, rounds: &[Round]) -> Report {
+fn build_report(options: &Options, full: &WriteStats, rate: f64, rounds: &[Round]) -> Report {
     let shape = &options.shape;
     let mut report = Report::default();
     let seconds = f64::from(options.rounds) * options.seconds as f64;
     report.text("server", &options.target.name);
     report.text("load", format!("{:?} {} x {}", shape.kind, shape.hosts, shape.steps));
-    report.figure("points_per_second_full", full.lines as f64 / full.seconds);
-    report.figure("points_per_second_wanted", rate);
-    let retries = rounds.iter().map(|round| round.alone.retries + round.beside.retries);
+    report.number("points_per_second_full", full.lines as f64 / full.seconds);
+    report.number("points_per_second_wanted", rate);
+    let retries = rounds.iter().map(|round| round.alone.retries + round.concurrent.retries);
     report.count("retries", full.retries + retries.sum::<u64>());
-    for (name, part) in
-        [("alone", (|round| &round.alone) as fn(&Round) -> &Written), ("beside", |round| &round.beside)]
-    {
+    for (name, part) in [
+        ("alone", (|round| &round.alone) as fn(&Round) -> &WriteStats),
+        ("beside", |round| &round.concurrent),
+    ] {
         let lines: u64 = rounds.iter().map(|round| part(round).lines).sum();
-        let latency_us = together(rounds.iter().map(|round| &part(round).latency_us));
-        report.figure(&format!("points_per_second_{name}"), lines as f64 / seconds);
-        report.figure(&format!("batch_ms_p50_{name}"), ms(&latency_us, 0.5));
-        report.figure(&format!("batch_ms_p99_{name}"), ms(&latency_us, 0.99));
+        let latency_us = merge_histograms(rounds.iter().map(|round| &part(round).latency_us));
+        report.number(&format!("points_per_second_{name}"), lines as f64 / seconds);
+        report.number(&format!("batch_ms_p50_{name}"), ms(&latency_us, 0.5));
+        report.number(&format!("batch_ms_p99_{name}"), ms(&latency_us, 0.99));
     }
     for (name, part) in
-        [("idle", (|round| &round.idle) as fn(&Round) -> &Asked), ("loaded", |round| &round.loaded)]
+        [("idle", (|round| &round.idle) as fn(&Round) -> &QueryStats), ("loaded", |round| &round.loaded)]
     {
-        let asked = together(rounds.iter().map(|round| &part(round).all));
-        report.count(&format!("queries_{name}"), asked.len());
-        report.figure(&format!("query_ms_p50_{name}"), ms(&asked, 0.5));
-        report.figure(&format!("query_ms_p99_{name}"), ms(&asked, 0.99));
-        report.figure(&format!("query_ms_max_{name}"), ms(&asked, 1.0));
+        let latencies = merge_histograms(rounds.iter().map(|round| &part(round).all));
+        report.count(&format!("queries_{name}"), latencies.len());
+        report.number(&format!("query_ms_p50_{name}"), ms(&latencies, 0.5));
+        report.number(&format!("query_ms_p99_{name}"), ms(&latencies, 0.99));
+        report.number(&format!("query_ms_max_{name}"), ms(&latencies, 1.0));
     }
     for (at, name) in options.only.iter().enumerate() {
-        let of =
-            |part: fn(&Round) -> &Asked| together(rounds.iter().map(|round| &part(round).by_question[at]));
-        let (idle, loaded) = (of(|round| &round.idle), of(|round| &round.loaded));
-        let [idle, loaded] =
-            [idle, loaded].map(|asked| format!("{:.2} / {:.2}", ms(&asked, 0.5), ms(&asked, 0.99)));
+        let merged = |part: fn(&Round) -> &QueryStats| {
+            merge_histograms(rounds.iter().map(|round| &part(round).by_query[at]))
+        };
+        let (idle, loaded) = (merged(|round| &round.idle), merged(|round| &round.loaded));
+        let [idle, loaded] = [idle, loaded]
+            .map(|latencies| format!("{:.2} / {:.2}", ms(&latencies, 0.5), ms(&latencies, 0.99)));
         report.text(name, format!("idle {idle}, loaded {loaded} ms"));
     }
     let each = |times: fn(&Round) -> f64| rounds.iter().map(times).collect::<Vec<_>>();
     // A tick is 10 ms, so ticks per second equals percent of one CPU.
     let stolen = each(|round| round.stolen_ticks as f64).iter().sum::<f64>() / seconds;
-    report.figure("stolen_percent_of_a_cpu", stolen);
-    for (name, times) in [("query", each(Round::query_p99_times)), ("batch", each(Round::batch_p99_times))] {
+    report.number("stolen_percent_of_a_cpu", stolen);
+    for (name, times) in [("query", each(Round::query_p99_ratio)), ("batch", each(Round::batch_p99_ratio))] {
         let texts: Vec<String> = times.iter().map(|times| format!("{times:.2}")).collect();
         report.text(&format!("{name}_p99_times_of_rounds"), texts.join(" "));
-        report.figure(&format!("{name}_p99_times"), median(times));
+        report.number(&format!("{name}_p99_times"), median(times));
     }
     report
 }
 
 /// Runs the queries in rotation on a new thread, until `ended` is set or `time` has elapsed.
-fn ask(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Asked, String> {
+fn run_queries(options: &Options, ended: &AtomicBool, time: Duration) -> Result<QueryStats, String> {
     std::thread::scope(|scope| {
-        let asking = scope.spawn(|| ask_here(options, ended, time));
-        asking.join().expect("the query thread panicked")
+        let query_thread = scope.spawn(|| query_loop(options, ended, time));
+        query_thread.join().expect("the query thread panicked")
     })
 }
 
-fn ask_here(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Asked, String> {
+fn query_loop(options: &Options, ended: &AtomicBool, time: Duration) -> Result<QueryStats, String> {
     if options.query_nice != 0 {
         set_thread_nice(options.query_nice)
             .map_err(|error| format!("failed to set nice value {}: {error}", options.query_nice))?;
     }
     let mut client = Client::new(&options.target.address);
     let mut random = Random(options.shape.seed);
-    let mut asked =
-        Asked { all: histogram(), by_question: options.only.iter().map(|_| histogram()).collect() };
+    let mut stats =
+        QueryStats { all: histogram(), by_query: options.only.iter().map(|_| histogram()).collect() };
     let started = Instant::now();
-    let (mut round, mut asked_before) = (0, 0_u32);
+    let (mut round, mut queries_sent) = (0, 0_u32);
     while started.elapsed() < time && !ended.load(Ordering::Relaxed) {
         for (at, name) in options.only.iter().enumerate() {
-            let question = queries::question(name, &options.shape, &mut random)
+            let query = queries::generate(name, &options.shape, &mut random)
                 .ok_or_else(|| format!("unknown query {name}"))?;
-            let Some(path) = path(&options.target, &question) else { continue };
+            let Some(path) = path(&options.target, &query) else { continue };
             let mut begun = Instant::now();
             if options.queries_per_second > 0.0 {
                 begun =
-                    started + Duration::from_secs_f64(f64::from(asked_before) / options.queries_per_second);
+                    started + Duration::from_secs_f64(f64::from(queries_sent) / options.queries_per_second);
                 std::thread::sleep(begun.saturating_duration_since(Instant::now()));
-                asked_before += 1;
+                queries_sent += 1;
             }
-            let answer = client.post(&path, "", b"")?;
+            let response = client.post(&path, "", b"")?;
             let took_us = begun.elapsed().as_micros() as u64;
-            if answer.status != 200 {
-                return Err(format!("{name}: {}: {}", answer.status, String::from_utf8_lossy(&answer.body)));
+            if response.status != 200 {
+                return Err(format!(
+                    "{name}: {}: {}",
+                    response.status,
+                    String::from_utf8_lossy(&response.body)
+                ));
             }
             // The first round opens files and fills caches.
             if round > 0 {
-                let _ = asked.all.record(took_us);
-                let _ = asked.by_question[at].record(took_us);
+                let _ = stats.all.record(took_us);
+                let _ = stats.by_query[at].record(took_us);
             }
         }
         round += 1;
     }
-    Ok(asked)
+    Ok(stats)
 }
 
 /// Writes over all connections at `rate` points per second. A rate of 0 is unlimited.
 fn write(
     options: &Options,
-    bodies: &mut [Vec<Moving>],
+    bodies: &mut [Vec<ShiftableBody>],
     passes: &mut [i64],
     pass_ns: i64,
     rate: f64,
     time: Duration,
-) -> Result<Written, String> {
+) -> Result<WriteStats, String> {
     let (sent, started) = (AtomicU64::new(0), Instant::now());
-    let results: Vec<Result<Written, String>> = std::thread::scope(|scope| {
+    let results: Vec<Result<WriteStats, String>> = std::thread::scope(|scope| {
         let writers: Vec<_> = bodies
             .iter_mut()
             .zip(passes.iter_mut())
             .map(|(bodies, pass)| {
                 let sent = &sent;
-                scope.spawn(move || write_some(options, bodies, pass, pass_ns, rate, time, sent, started))
+                scope.spawn(move || write_loop(options, bodies, pass, pass_ns, rate, time, sent, started))
             })
             .collect();
         writers.into_iter().map(|writer| writer.join().expect("a writer panicked")).collect()
     });
-    let mut all = Written { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
+    let mut all = WriteStats { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
     for written in results {
         let written = written?;
         let _ = all.latency_us.add(&written.latency_us);
@@ -316,22 +322,22 @@ fn write(
     Ok(all)
 }
 
-fn write_some(
+fn write_loop(
     options: &Options,
-    bodies: &mut [Moving],
+    bodies: &mut [ShiftableBody],
     pass: &mut i64,
     pass_ns: i64,
     rate: f64,
     time: Duration,
     sent: &AtomicU64,
     started: Instant,
-) -> Result<Written, String> {
+) -> Result<WriteStats, String> {
     let mut client = Client::new(&options.target.address);
     let path = format!("/write?db={}", encode(&options.target.database));
-    let mut written = Written { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
+    let mut written = WriteStats { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
     loop {
         for body in &mut *bodies {
-            body.move_to(*pass * pass_ns);
+            body.shift_timestamps(*pass * pass_ns);
             if rate > 0.0 {
                 let before = sent.fetch_add(body.lines, Ordering::Relaxed);
                 let due = Duration::from_secs_f64(before as f64 / rate);
@@ -344,14 +350,14 @@ fn write_some(
             }
             let begun = Instant::now();
             loop {
-                let answer = client.post(&path, "", &body.bytes)?;
-                match answer.status {
+                let response = client.post(&path, "", &body.bytes)?;
+                match response.status {
                     200 | 204 => break,
                     503 => {
                         written.retries += 1;
                         std::thread::sleep(Duration::from_millis(20));
                     }
-                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&answer.body))),
+                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&response.body))),
                 }
             }
             let _ = written.latency_us.record(begun.elapsed().as_micros() as u64);

@@ -94,9 +94,9 @@ pub fn stolen_ticks() -> u64 {
 
 /// Returns the total size of the files under `dir`. Each file counts as the smaller of its length and its
 /// allocated size.
-pub fn disk_bytes(folder: &Path) -> u64 {
+pub fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    std::fs::read_dir(folder)
+    std::fs::read_dir(dir)
         .into_iter()
         .flatten()
         .flatten()

@@ -3,7 +3,7 @@
 
 use clap::builder::PossibleValuesParser;
 
-use crate::workload::{Random, Shape};
+use crate::workload::{Random, Workload};
 
 /// All query names, in execution order.
 pub const NAMES: [&str; 15] = [
@@ -46,36 +46,36 @@ const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
 
 /// A query with randomly chosen hosts and time range.
-pub struct Question {
+pub struct Query {
     pub influxql: String,
     /// The start, end and step in seconds, and the expression. `None` if PromQL has no equivalent.
     pub promql: Option<(i64, i64, i64, String)>,
 }
 
 /// Generates the named query with random hosts and time range. Returns `None` for an unknown name.
-pub fn question(name: &str, shape: &Shape, random: &mut Random) -> Option<Question> {
-    let draw = Draw { shape, random };
+pub fn generate(name: &str, shape: &Workload, random: &mut Random) -> Option<Query> {
+    let generator = QueryGenerator { shape, random };
     Some(match name {
-        "single-groupby-1-1-1" => draw.group_by_minute("max", 1, 1, HOUR),
-        "single-groupby-1-8-1" => draw.group_by_minute("max", 1, 8, HOUR),
-        "single-groupby-5-1-12" => draw.group_by_minute("max", 5, 1, 12 * HOUR),
-        "mean-1-1-12" => draw.group_by_minute("mean", 1, 1, 12 * HOUR),
-        "cpu-max-all-1" => draw.max_all(Some(1), 8 * HOUR),
-        "cpu-max-all-8" => draw.max_all(Some(8), 8 * HOUR),
-        "max-all-hosts" => draw.max_all(None, 12 * HOUR),
-        "double-groupby-1" => draw.double_group_by(1),
-        "double-groupby-5" => draw.double_group_by(5),
-        "double-groupby-all" => draw.double_group_by(10),
-        "high-cpu-1" => draw.high_cpu(true),
-        "high-cpu-all" => draw.high_cpu(false),
-        "groupby-orderby-limit" => draw.group_by_order_by_limit(),
-        "lastpoint" => Question {
+        "single-groupby-1-1-1" => generator.group_by_minute("max", 1, 1, HOUR),
+        "single-groupby-1-8-1" => generator.group_by_minute("max", 1, 8, HOUR),
+        "single-groupby-5-1-12" => generator.group_by_minute("max", 5, 1, 12 * HOUR),
+        "mean-1-1-12" => generator.group_by_minute("mean", 1, 1, 12 * HOUR),
+        "cpu-max-all-1" => generator.max_all(Some(1), 8 * HOUR),
+        "cpu-max-all-8" => generator.max_all(Some(8), 8 * HOUR),
+        "max-all-hosts" => generator.max_all(None, 12 * HOUR),
+        "double-groupby-1" => generator.double_group_by(1),
+        "double-groupby-5" => generator.double_group_by(5),
+        "double-groupby-all" => generator.double_group_by(10),
+        "high-cpu-1" => generator.high_cpu(true),
+        "high-cpu-all" => generator.high_cpu(false),
+        "groupby-orderby-limit" => generator.group_by_order_by_limit(),
+        "lastpoint" => Query {
             influxql: "SELECT * FROM cpu GROUP BY \"hostname\" ORDER BY time DESC LIMIT 1".to_owned(),
             promql: None,
         },
         "scan-max" => {
-            let (start, end) = (shape.start, shape.start + draw.span());
-            Question {
+            let (start, end) = (shape.start, shape.start + generator.span());
+            Query {
                 influxql: "SELECT max(usage_user), mean(usage_user), count(usage_user) FROM cpu".to_owned(),
                 promql: Some((end, end, 1, format!("max(max_over_time(cpu_usage_user[{}s]))", end - start))),
             }
@@ -84,12 +84,12 @@ pub fn question(name: &str, shape: &Shape, random: &mut Random) -> Option<Questi
     })
 }
 
-struct Draw<'a> {
-    shape: &'a Shape,
+struct QueryGenerator<'a> {
+    shape: &'a Workload,
     random: &'a mut Random,
 }
 
-impl Draw<'_> {
+impl QueryGenerator<'_> {
     /// Returns the time span of the data, in seconds.
     fn span(&self) -> i64 {
         i64::from(self.shape.steps) * i64::from(self.shape.interval)
@@ -98,8 +98,8 @@ impl Draw<'_> {
     /// Picks a random range of `length` seconds, or the whole span if that is shorter.
     fn range(&mut self, length: i64) -> (i64, i64) {
         let length = length.min(self.span());
-        let room = (self.span() - length).max(1) as u64;
-        let start = self.shape.start + self.random.below(room) as i64;
+        let slack = (self.span() - length).max(1) as u64;
+        let start = self.shape.start + self.random.below(slack) as i64;
         (start, start + length)
     }
 
@@ -114,10 +114,10 @@ impl Draw<'_> {
         hosts
     }
 
-    fn group_by_minute(mut self, function: &str, fields: usize, hosts: u32, length: i64) -> Question {
+    fn group_by_minute(mut self, function: &str, fields: usize, hosts: u32, length: i64) -> Query {
         let (start, end) = self.range(length);
         let hosts = self.hosts(hosts);
-        Question {
+        Query {
             influxql: format!(
                 "SELECT {} FROM cpu WHERE {} AND {} GROUP BY time(1m)",
                 calls(function, fields),
@@ -137,11 +137,11 @@ impl Draw<'_> {
         }
     }
 
-    fn max_all(mut self, hosts: Option<u32>, length: i64) -> Question {
+    fn max_all(mut self, hosts: Option<u32>, length: i64) -> Query {
         let (start, end) = self.range(length);
         let hosts = hosts.map(|count| self.hosts(count));
         let condition = hosts.as_ref().map_or(String::new(), |hosts| format!("{} AND ", where_hosts(hosts)));
-        Question {
+        Query {
             influxql: format!(
                 "SELECT {} FROM cpu WHERE {condition}{} GROUP BY time(1h)",
                 calls("max", 10),
@@ -156,9 +156,9 @@ impl Draw<'_> {
         }
     }
 
-    fn double_group_by(mut self, fields: usize) -> Question {
+    fn double_group_by(mut self, fields: usize) -> Query {
         let (start, end) = self.range(12 * HOUR);
-        Question {
+        Query {
             influxql: format!(
                 "SELECT {} FROM cpu WHERE {} GROUP BY time(1h), hostname",
                 calls("mean", fields),
@@ -173,11 +173,11 @@ impl Draw<'_> {
         }
     }
 
-    fn high_cpu(mut self, one_host: bool) -> Question {
+    fn high_cpu(mut self, one_host: bool) -> Query {
         let (start, end) = self.range(12 * HOUR);
         let condition =
             if one_host { format!(" AND {}", where_hosts(&self.hosts(1))) } else { String::new() };
-        Question {
+        Query {
             influxql: format!(
                 "SELECT * FROM cpu WHERE usage_user > 90.0 AND {}{condition}",
                 where_time(start, end)
@@ -186,9 +186,9 @@ impl Draw<'_> {
         }
     }
 
-    fn group_by_order_by_limit(mut self) -> Question {
+    fn group_by_order_by_limit(mut self) -> Query {
         let (_, end) = self.range(12 * HOUR);
-        Question {
+        Query {
             influxql: format!(
                 "SELECT max(usage_user) FROM cpu WHERE time >= {}s AND time < {end}s \
                  GROUP BY time(1m) LIMIT 5",

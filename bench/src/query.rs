@@ -9,9 +9,9 @@ use serde_json::json;
 
 use crate::client::{Client, encode};
 use crate::process::Process;
-use crate::queries::{self, Question};
+use crate::queries::{self, Query};
 use crate::report::round;
-use crate::workload::{Random, Shape};
+use crate::workload::{Random, Workload};
 use crate::{Dialect, Target};
 
 #[derive(Args)]
@@ -20,7 +20,7 @@ pub struct Options {
     target: Target,
     /// The preloaded workload, which determines the hosts and time ranges.
     #[command(flatten)]
-    shape: Shape,
+    shape: Workload,
     /// Runs only the named queries.
     #[arg(long, value_delimiter = ',', value_parser = queries::names())]
     only: Vec<String>,
@@ -51,34 +51,34 @@ pub fn run(options: &Options) -> Result<(), String> {
         let hash = name.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
         let mut random = Random(options.shape.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("three digits are valid");
-        let (mut bytes, cpu_before, mut asked) = (0, cpu(), 0);
+        let (mut bytes, cpu_before, mut measured) = (0, cpu(), 0);
         for round in 0..=options.repeat {
-            let Some(question) = queries::question(name, &options.shape, &mut random) else { break };
-            let Some(path) = path(&options.target, &question) else { break };
+            let Some(query) = queries::generate(name, &options.shape, &mut random) else { break };
+            let Some(path) = path(&options.target, &query) else { break };
             let begun = Instant::now();
-            let answer = client.post(&path, "", b"")?;
+            let response = client.post(&path, "", b"")?;
             // The first run is a warm-up that opens files and fills caches.
             if round > 0 {
                 let _ = latency.record(begun.elapsed().as_micros() as u64);
-                asked += 1;
+                measured += 1;
             }
-            bytes = answer.body.len();
-            let text = String::from_utf8_lossy(&answer.body);
-            if answer.status != 200 || text.contains("\"error\"") {
-                return Err(format!("{name}: {}: {}", answer.status, &text[..text.len().min(500)]));
+            bytes = response.body.len();
+            let text = String::from_utf8_lossy(&response.body);
+            if response.status != 200 || text.contains("\"error\"") {
+                return Err(format!("{name}: {}: {}", response.status, &text[..text.len().min(500)]));
             }
-            if let Some(folder) = &options.save {
-                let file = folder.join(format!("{name}-{round}.json"));
-                std::fs::create_dir_all(folder)
-                    .and_then(|()| std::fs::write(file, &answer.body))
+            if let Some(dir) = &options.save {
+                let file = dir.join(format!("{name}-{round}.json"));
+                std::fs::create_dir_all(dir)
+                    .and_then(|()| std::fs::write(file, &response.body))
                     .map_err(|error| error.to_string())?;
             }
         }
-        if asked == 0 {
+        if measured == 0 {
             continue;
         }
         let ms = |quantile| round(latency.value_at_quantile(quantile) as f64 / 1e3);
-        let cpu_ms = round((cpu() - cpu_before) * 1e3 / f64::from(asked + 1));
+        let cpu_ms = round((cpu() - cpu_before) * 1e3 / f64::from(measured + 1));
         let (p50, p99, max) = (ms(0.5), ms(0.99), ms(1.0));
         table.add_row([
             name.to_owned(),
@@ -101,13 +101,13 @@ pub fn run(options: &Options) -> Result<(), String> {
 }
 
 /// Returns the request path for a query, or `None` if the server's query language cannot express it.
-pub fn path(target: &Target, question: &Question) -> Option<String> {
+pub fn path(target: &Target, query: &Query) -> Option<String> {
     match target.dialect {
         Dialect::Influx => {
-            Some(format!("/query?db={}&epoch=ns&q={}", encode(&target.database), encode(&question.influxql)))
+            Some(format!("/query?db={}&epoch=ns&q={}", encode(&target.database), encode(&query.influxql)))
         }
         Dialect::Victoria => {
-            let (start, end, step, expression) = question.promql.as_ref()?;
+            let (start, end, step, expression) = query.promql.as_ref()?;
             Some(format!(
                 "/api/v1/query_range?nocache=1&start={start}&end={end}&step={step}s&query={}",
                 encode(expression)

@@ -19,7 +19,7 @@ impl Report {
     }
 
     /// Adds a number, rounded to four significant digits.
-    pub fn figure(&mut self, name: &str, value: f64) {
+    pub fn number(&mut self, name: &str, value: f64) {
         self.rows.push((name.to_owned(), Value::from(round(value))));
     }
 

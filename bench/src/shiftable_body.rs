@@ -6,38 +6,38 @@ use crate::workload;
 const TIME_DIGITS: usize = 19;
 
 /// A request body whose timestamps can be shifted in place.
-pub struct Moving {
+pub struct ShiftableBody {
     pub bytes: Vec<u8>,
     pub lines: u64,
     /// The byte offsets of the timestamps.
-    times_at: Vec<u32>,
+    time_offsets: Vec<u32>,
     times: Vec<i64>,
 }
 
-impl Moving {
+impl ShiftableBody {
     pub fn new(body: workload::Body) -> Self {
-        let mut times_at = Vec::with_capacity(body.lines as usize);
+        let mut time_offsets = Vec::with_capacity(body.lines as usize);
         let mut times = Vec::with_capacity(body.lines as usize);
         for (at, byte) in body.bytes.iter().enumerate() {
             if *byte == b'\n' {
                 let digits = &body.bytes[at - TIME_DIGITS..at];
-                times_at.push((at - TIME_DIGITS) as u32);
+                time_offsets.push((at - TIME_DIGITS) as u32);
                 times.push(digits.iter().fold(0, |value, digit| value * 10 + i64::from(digit - b'0')));
             }
         }
-        Self { lines: u64::from(body.lines), bytes: body.bytes, times_at, times }
+        Self { lines: u64::from(body.lines), bytes: body.bytes, time_offsets, times }
     }
 
     /// Sets each timestamp to its original value plus `offset_ns`.
     ///
     /// All hosts of a step share a timestamp, so it is formatted only once. This leaves more CPU time for a
     /// server on the same machine.
-    pub fn move_to(&mut self, later_by: i64) {
-        let (mut made, mut digits) = (None, [b'0'; TIME_DIGITS]);
-        for (at, time) in self.times_at.iter().zip(&self.times) {
-            if made != Some(*time) {
-                made = Some(*time);
-                let mut rest = time + later_by;
+    pub fn shift_timestamps(&mut self, offset_ns: i64) {
+        let (mut formatted, mut digits) = (None, [b'0'; TIME_DIGITS]);
+        for (at, time) in self.time_offsets.iter().zip(&self.times) {
+            if formatted != Some(*time) {
+                formatted = Some(*time);
+                let mut rest = time + offset_ns;
                 for digit in digits.iter_mut().rev() {
                     *digit = b'0' + (rest % 10) as u8;
                     rest /= 10;
@@ -53,13 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moved_bodies_differ_in_their_timestamps_alone() {
+    fn shifting_changes_only_the_timestamps() {
         let bytes = b"m v=1 1451606400000000000\nm v=2 1451606410000000000\n".to_vec();
-        let mut body = Moving::new(workload::Body { bytes, lines: 2, values: 2 });
-        body.move_to(90_000_000_000);
+        let mut body = ShiftableBody::new(workload::Body { bytes, lines: 2, values: 2 });
+        body.shift_timestamps(90_000_000_000);
         let text = String::from_utf8(body.bytes.clone()).expect("digits");
         assert_eq!(text, "m v=1 1451606490000000000\nm v=2 1451606500000000000\n");
-        body.move_to(0);
+        body.shift_timestamps(0);
         assert!(body.bytes.ends_with(b"v=2 1451606410000000000\n"));
     }
 }

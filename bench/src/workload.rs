@@ -11,7 +11,7 @@ use std::io::Write;
 use clap::{Args, ValueEnum};
 
 #[derive(Args, Clone, Debug)]
-pub struct Shape {
+pub struct Workload {
     /// Type of workload.
     #[arg(long, value_enum, default_value_t = Kind::CpuOnly)]
     pub kind: Kind,
@@ -83,7 +83,7 @@ const DEVOPS: [(&str, usize); 8] = [
     ("redis", 28),
 ];
 
-impl Shape {
+impl Workload {
     pub fn values_per_step(&self) -> u64 {
         match self.kind {
             Kind::CpuOnly => 10,
@@ -93,7 +93,7 @@ impl Shape {
     }
 
     /// Returns a measurement and field that have exactly one value per host and step.
-    pub fn counted(&self) -> (&'static str, &'static str) {
+    pub fn counted_field(&self) -> (&'static str, &'static str) {
         match self.kind {
             Kind::Cardinality => ("state", "value"),
             _ => ("cpu", "usage_user"),
@@ -131,7 +131,7 @@ struct Host {
 }
 
 /// Generates the workload, split into bodies of `batch` lines.
-pub fn generate(shape: &Shape, batch: u32) -> Vec<Body> {
+pub fn generate(shape: &Workload, batch: u32) -> Vec<Body> {
     let mut random = Random(shape.seed);
     let mut hosts: Vec<Host> = (0..shape.hosts).map(|host| new_host(shape, host, &mut random)).collect();
     // A workload with a later start has the same series but different values, because repeated values would
@@ -160,7 +160,7 @@ pub fn generate(shape: &Shape, batch: u32) -> Vec<Body> {
     bodies
 }
 
-fn new_host(shape: &Shape, host: u32, random: &mut Random) -> Host {
+fn new_host(shape: &Workload, host: u32, random: &mut Random) -> Host {
     let (region, zones) = REGIONS[random.below(REGIONS.len() as u64) as usize];
     let zone = (b'a' + random.below(u64::from(zones)) as u8) as char;
     let pick = |random: &mut Random, names: &[&'static str]| names[random.below(names.len() as u64) as usize];
@@ -187,7 +187,7 @@ fn new_host(shape: &Shape, host: u32, random: &mut Random) -> Host {
 }
 
 fn write_step(
-    shape: &Shape,
+    shape: &Workload,
     host: &Host,
     time: i64,
     step: u32,
@@ -231,7 +231,7 @@ fn write_step(
     }
 }
 
-pub fn print(shape: &Shape) -> Result<(), String> {
+pub fn print(shape: &Workload) -> Result<(), String> {
     let mut out = std::io::stdout().lock();
     for body in generate(shape, 10_000) {
         out.write_all(&body.bytes).map_err(|error| error.to_string())?;
@@ -243,12 +243,12 @@ pub fn print(shape: &Shape) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn shape(kind: Kind) -> Shape {
-        Shape { kind, hosts: 3, steps: 4, interval: 10, start: 0, seed: 1 }
+    fn shape(kind: Kind) -> Workload {
+        Workload { kind, hosts: 3, steps: 4, interval: 10, start: 0, seed: 1 }
     }
 
     #[test]
-    fn the_same_seed_makes_the_same_load_and_all_values_are_counted() {
+    fn workload_is_deterministic_and_counts_all_values() {
         for kind in [Kind::CpuOnly, Kind::Devops, Kind::Cardinality] {
             let shape = shape(kind);
             let bodies = generate(&shape, 5);
@@ -263,9 +263,9 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_begins_later_has_the_same_series_and_other_values() {
+    fn later_start_keeps_series_and_changes_values() {
         let parts = |start| {
-            let text = generate(&Shape { start, ..shape(Kind::CpuOnly) }, 100).remove(0).bytes;
+            let text = generate(&Workload { start, ..shape(Kind::CpuOnly) }, 100).remove(0).bytes;
             let text = String::from_utf8(text).expect("text");
             let lines = text.lines().map(|line| {
                 let mut parts = line.split(' ').map(str::to_owned);

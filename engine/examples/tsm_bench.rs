@@ -10,13 +10,13 @@ use tidemark_engine::codec::{FloatHint, Temperature, Values, boolean, float, int
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Column, ColumnData, FieldType};
-use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter, Wanted};
+use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 
 /// A reading of this process's CPU clock, which excludes time used by other processes.
 #[derive(Clone, Copy)]
-struct Instant(f64);
+struct CpuInstant(f64);
 
-impl Instant {
+impl CpuInstant {
     fn now() -> Self {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: the clock ID is a valid constant, and the pointer refers to a live local variable.
@@ -47,7 +47,7 @@ impl Random {
         (-2.0 * self.uniform().max(1e-300).ln()).sqrt() * (std::f64::consts::TAU * self.uniform()).cos()
     }
 
-    fn walk(&mut self, rows: usize) -> Vec<f64> {
+    fn random_walk(&mut self, rows: usize) -> Vec<f64> {
         let mut level = self.uniform() * 100.0;
         (0..rows)
             .map(|_| {
@@ -59,10 +59,10 @@ impl Random {
 }
 
 fn main() {
-    codecs();
+    bench_codecs();
     for (hosts, rows, fields) in [(100, 8640, 10), (4000, 300, 10), (200_000, 5, 1), (1000, 60, 10)] {
         for temperature in [Temperature::Hot, Temperature::Cold] {
-            file(hosts, rows, fields, temperature);
+            bench_file(hosts, rows, fields, temperature);
         }
     }
 }
@@ -71,7 +71,7 @@ fn measure(name: &str, count: usize, mut work: impl FnMut()) {
     let rounds = 20_000_000 / count.max(1) + 1;
     let mut best = f64::MAX;
     for _ in 0..5 {
-        let start = Instant::now();
+        let start = CpuInstant::now();
         for _ in 0..rounds / 5 + 1 {
             work();
         }
@@ -80,10 +80,10 @@ fn measure(name: &str, count: usize, mut work: impl FnMut()) {
     println!("  {name:28} {best:6.2} ns/value");
 }
 
-fn codecs() {
+fn bench_codecs() {
     let mut random = Random(88172645463325252);
     const N: usize = 1024;
-    let walk = random.walk(N);
+    let walk = random.random_walk(N);
     let shapes: Vec<(&str, Vec<i64>)> = vec![
         ("gauge walk", walk.iter().map(|value| *value as i64).collect()),
         ("uniform 0..100", (0..N).map(|_| (random.next() % 100) as i64).collect()),
@@ -179,7 +179,7 @@ fn codecs() {
     black_box(Values::Boolean(&flags));
 }
 
-fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
+fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
     let mut random = Random(362436069);
     let disk = SimDisk::new(1);
     let mut keys: Vec<(Vec<u8>, usize)> = (0..hosts)
@@ -200,7 +200,7 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
         .map(|_| {
             (0..fields)
                 .map(|_| {
-                    let values = random.walk(rows).into_iter().map(|value| value as i64).collect();
+                    let values = random.random_walk(rows).into_iter().map(|value| value as i64).collect();
                     Column { data: ColumnData::Integer(values), present: None }
                 })
                 .collect()
@@ -209,7 +209,7 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
     let times: Vec<i64> = (0..rows as i64).map(|row| (1_451_606_400 + row * 10) * 1_000_000_000).collect();
     block_on(async {
         disk.create_dir_all("d").await.expect("create directory");
-        let start = Instant::now();
+        let start = CpuInstant::now();
         let mut writer = TsmWriter::create(&disk, "d/1.tsm", temperature).await.expect("created");
         for (key, host) in &keys {
             writer.begin_series(key).expect("in order");
@@ -224,32 +224,32 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
         }
         let memory = writer.memory_bytes();
         let meta = writer.finish((0, 0), (0, 0)).await.expect("finished").expect("not empty");
-        let written = start.elapsed();
-        let start = Instant::now();
+        let write_time = start.elapsed();
+        let start = CpuInstant::now();
         let reader = TsmReader::open(&disk, "d/1.tsm", BlockCache::new(1 << 20)).await.expect("opens");
-        let opened = start.elapsed();
-        let start = Instant::now();
+        let open_time = start.elapsed();
+        let start = CpuInstant::now();
         let mut cursor = reader.cursor(b"");
         let mut values = 0;
         while let Some(series) = cursor.next().await.expect("reads") {
             let mut rest = series.blocks.as_slice();
             while !rest.is_empty() {
-                let run = reader.read_blocks(rest, Wanted::All).await.expect("reads");
+                let run = reader.read_blocks(rest, ColumnSelection::All).await.expect("reads");
                 values += run.iter().map(|rows| rows.times.len() * rows.columns.len()).sum::<usize>();
                 rest = &rest[run.len()..];
             }
         }
-        let read = start.elapsed();
+        let read_time = start.elapsed();
         assert_eq!(values as u64, meta.values);
         println!(
             "{hosts} series x {rows} rows x {fields} ints, {temperature:?}: {} B = {:.3} B/value, \
-             {:.1} B/series; write {:.1} ns/value, read {:.1} ns/value; open {opened:?}; {} pages, \
+             {:.1} B/series; write {:.1} ns/value, read {:.1} ns/value; open {open_time:?}; {} pages, \
              resident {} B, writer {} B",
             meta.bytes,
             meta.bytes as f64 / meta.values as f64,
             meta.bytes as f64 / hosts as f64,
-            written.as_secs_f64() * 1e9 / meta.values as f64,
-            read.as_secs_f64() * 1e9 / meta.values as f64,
+            write_time.as_secs_f64() * 1e9 / meta.values as f64,
+            read_time.as_secs_f64() * 1e9 / meta.values as f64,
             meta.index_pages,
             reader.memory_bytes(),
             memory,

@@ -4,26 +4,26 @@
 use std::cell::Cell;
 
 /// Returns the checksum of `bytes`.
-pub fn of(bytes: &[u8]) -> u32 {
+pub fn compute(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
 /// Returns whether `checksum` matches `bytes`.
-pub fn is(bytes: &[u8], checksum: u32) -> bool {
+pub fn verify(bytes: &[u8], checksum: u32) -> bool {
     #[cfg(feature = "sim")]
-    if ANY_IS_RIGHT.get() {
+    if VERIFICATION_DISABLED.get() {
         return true;
     }
-    of(bytes) == checksum
+    compute(bytes) == checksum
 }
 
 #[cfg(feature = "sim")]
 thread_local! {
-    static ANY_IS_RIGHT: Cell<bool> = const { Cell::new(false) };
+    static VERIFICATION_DISABLED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Makes every checksum match on this thread, so that fuzz targets can feed corrupt bytes to the decoders.
 #[cfg(feature = "sim")]
-pub fn take_any() {
-    ANY_IS_RIGHT.set(true);
+pub fn disable_verification() {
+    VERIFICATION_DISABLED.set(true);
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::model::binary::{Coded, Malformed, take_byte};
+use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -21,9 +21,9 @@ pub enum Error {
     /// A pool or queue is full. The caller may retry.
     Full { what: Cow<'static, str> },
     /// A fixed limit was exceeded.
-    Limit { name: Cow<'static, str>, wanted: u64, max: u64 },
+    Limit { name: Cow<'static, str>, requested: u64, max: u64 },
     /// A query exceeded its memory budget.
-    Budget { wanted: u64, max: u64 },
+    Budget { requested: u64, max: u64 },
     /// The request was cancelled or its deadline passed.
     Cancelled,
     /// The store is closing, or the shard no longer exists.
@@ -70,10 +70,10 @@ impl fmt::Display for Error {
             Self::ReadOnly { reason } => write!(f, "read-only: {reason}"),
             Self::DiskFull { free_bytes } => write!(f, "disk full: {free_bytes} bytes free"),
             Self::Full { what } => write!(f, "{what} is full"),
-            Self::Limit { name, wanted, max } => {
+            Self::Limit { name, requested: wanted, max } => {
                 write!(f, "{name} exceeded: {wanted} requested, {max} allowed")
             }
-            Self::Budget { wanted, max } => {
+            Self::Budget { requested: wanted, max } => {
                 write!(f, "query needs {wanted} bytes of memory, {max} are allowed")
             }
             Self::Cancelled => f.write_str("cancelled"),
@@ -86,7 +86,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// The wire format of errors from remote queries. See docs/protocol/queries.md.
-impl Coded for Error {
+impl BinaryCodec for Error {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Corrupted { file, offset, what } => put_parts(out, 0, [file, what], [*offset, 0]),
@@ -96,8 +96,8 @@ impl Coded for Error {
             Self::ReadOnly { reason } => put_parts(out, 2, [reason, ""], [0; 2]),
             Self::DiskFull { free_bytes } => put_parts(out, 3, [""; 2], [*free_bytes, 0]),
             Self::Full { what } => put_parts(out, 4, [what, ""], [0; 2]),
-            Self::Limit { name, wanted, max } => put_parts(out, 5, [name, ""], [*wanted, *max]),
-            Self::Budget { wanted, max } => put_parts(out, 6, [""; 2], [*wanted, *max]),
+            Self::Limit { name, requested: wanted, max } => put_parts(out, 5, [name, ""], [*wanted, *max]),
+            Self::Budget { requested: wanted, max } => put_parts(out, 6, [""; 2], [*wanted, *max]),
             Self::Cancelled => put_parts(out, 7, [""; 2], [0; 2]),
             Self::Closed => put_parts(out, 8, [""; 2], [0; 2]),
             Self::Invalid(what) => put_parts(out, 9, [what, ""], [0; 2]),
@@ -106,22 +106,22 @@ impl Coded for Error {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let kind = take_byte(bytes)?;
-        let (text, more) = (String::take(bytes)?, String::take(bytes)?);
+        let (first, second) = (String::take(bytes)?, String::take(bytes)?);
         let (number, max) = (u64::take(bytes)?, u64::take(bytes)?);
         Ok(match kind {
-            0 => Self::Corrupted { file: text, offset: number, what: more },
+            0 => Self::Corrupted { file: first, offset: number, what: second },
             1 => {
                 let errno = i32::try_from(number).map_err(|_| Malformed("errno"))?;
-                Self::Io { operation: text.into(), path: more, errno }
+                Self::Io { operation: first.into(), path: second, errno }
             }
-            2 => Self::ReadOnly { reason: text },
+            2 => Self::ReadOnly { reason: first },
             3 => Self::DiskFull { free_bytes: number },
-            4 => Self::Full { what: text.into() },
-            5 => Self::Limit { name: text.into(), wanted: number, max },
-            6 => Self::Budget { wanted: number, max },
+            4 => Self::Full { what: first.into() },
+            5 => Self::Limit { name: first.into(), requested: number, max },
+            6 => Self::Budget { requested: number, max },
             7 => Self::Cancelled,
             8 => Self::Closed,
-            9 => Self::Invalid(text),
+            9 => Self::Invalid(first),
             _ => return Err(Malformed("error")),
         })
     }
@@ -129,9 +129,9 @@ impl Coded for Error {
 
 /// Encodes every variant as two strings and two numbers. Errors are rare and small, so the unused fields do
 /// not matter.
-fn put_parts(out: &mut Vec<u8>, kind: u8, texts: [&str; 2], numbers: [u64; 2]) {
+fn put_parts(out: &mut Vec<u8>, kind: u8, strings: [&str; 2], numbers: [u64; 2]) {
     out.push(kind);
-    for text in texts {
+    for text in strings {
         text.to_owned().put(out);
     }
     for number in numbers {

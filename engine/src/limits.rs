@@ -29,7 +29,7 @@ pub fn rows_max(columns: usize) -> usize {
 
 /// The most bytes of uncompressed values in a chunk of rows. This limit is needed because strings can be
 /// long.
-pub const PIECE_BYTES_MAX: usize = 4 << 20;
+pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// The most fields per measurement in a shard group. Further fields are rejected, because the client is
 /// probably putting values in field names.
@@ -44,10 +44,10 @@ pub const FIELD_REQUEST_BYTES_MAX: usize = 512 << 10;
 
 /// The units of background work between yields. A unit is one byte processed, about a nanosecond or less, so
 /// a step takes well under a millisecond.
-pub const PACE_UNITS: u64 = 200_000;
+pub const YIELD_BUDGET_UNITS: u64 = 200_000;
 
 /// The units of work between checks of whether the time slice has expired.
-pub const PACE_ASKED_UNITS: u64 = 4_000;
+pub const YIELD_CHECK_UNITS: u64 = 4_000;
 
 /// The most input files of one compaction. This bounds its memory, because it holds one block of each.
 pub const COMPACTION_FILES_MAX: usize = 16;

@@ -20,7 +20,7 @@ struct State {
     max: u64,
     used: Cell<u64>,
     peak: Cell<u64>,
-    refused: Cell<u64>,
+    rejections: Cell<u64>,
 }
 
 /// Bytes reserved from a pool. They are released on drop.
@@ -46,7 +46,7 @@ impl Charge {
     /// Sets the charged amount to `bytes`.
     pub fn set(&mut self, bytes: u64) {
         self.pool.charge(bytes);
-        self.pool.give_back(self.bytes);
+        self.pool.release(self.bytes);
         self.bytes = bytes;
     }
 
@@ -57,20 +57,20 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.pool.give_back(self.bytes);
+        self.pool.release(self.bytes);
     }
 }
 
 impl Pool {
     /// Creates a pool with a limit of `max` bytes. `name` appears in the error when the pool is full.
     pub fn new(name: &'static str, max: u64) -> Self {
-        Self(Rc::new(State { name, max, used: Cell::new(0), peak: Cell::new(0), refused: Cell::new(0) }))
+        Self(Rc::new(State { name, max, used: Cell::new(0), peak: Cell::new(0), rejections: Cell::new(0) }))
     }
 
     /// Reserves `bytes`, or returns `Error::Full`.
     pub fn reserve(&self, bytes: u64) -> Result<Reservation> {
         if self.0.used.get().saturating_add(bytes) > self.0.max {
-            self.0.refused.set(self.0.refused.get() + 1);
+            self.0.rejections.set(self.0.rejections.get() + 1);
             return Err(Error::Full { what: self.0.name.into() });
         }
         self.charge(bytes);
@@ -85,7 +85,7 @@ impl Pool {
     }
 
     /// Releases previously charged bytes.
-    pub fn give_back(&self, bytes: u64) {
+    pub fn release(&self, bytes: u64) {
         let used = self.0.used.get();
         debug_assert!(
             bytes <= used,
@@ -112,19 +112,19 @@ impl Pool {
     }
 
     /// Returns the peak usage in bytes and the number of rejected reservations.
-    pub fn history(&self) -> (u64, u64) {
-        (self.0.peak.get(), self.0.refused.get())
+    pub fn peak_and_rejections(&self) -> (u64, u64) {
+        (self.0.peak.get(), self.0.rejections.get())
     }
 
     /// Returns this pool's `Error::Full` without counting a rejection.
-    pub fn full(&self) -> Error {
+    pub fn full_error(&self) -> Error {
         Error::Full { what: self.0.name.into() }
     }
 
     /// Counts a rejection made by the caller and returns this pool's `Error::Full`.
-    pub fn refuse(&self) -> Error {
-        self.0.refused.set(self.0.refused.get() + 1);
-        self.full()
+    pub fn reject(&self) -> Error {
+        self.0.rejections.set(self.0.rejections.get() + 1);
+        self.full_error()
     }
 }
 
@@ -150,13 +150,13 @@ impl Reservation {
     pub fn shrink(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.pool.give_back(bytes);
+        self.pool.release(bytes);
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.pool.give_back(self.bytes);
+        self.pool.release(self.bytes);
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_pool_refuses_and_takes_again_what_was_given_back() {
+    fn full_pool_rejects_until_bytes_are_released() {
         let pool = Pool::new("write pool", 100);
         let mut held = pool.reserve(60).expect("pool has capacity");
         assert_eq!(pool.reserve(41).expect_err("full"), Error::Full { what: "write pool".into() });
@@ -225,6 +225,6 @@ mod tests {
         held.shrink(10);
         assert_eq!(pool.free(), 10);
         drop(held);
-        assert_eq!((pool.used(), pool.history()), (0, (100, 2)));
+        assert_eq!((pool.used(), pool.peak_and_rejections()), (0, (100, 2)));
     }
 }

@@ -85,9 +85,9 @@ pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), De
         }
         PACKED => {
             let mut gaps = Vec::with_capacity(GROUP);
-            let mut left = count;
-            while left > 0 {
-                let group = left.min(GROUP);
+            let mut remaining = count;
+            while remaining > 0 {
+                let group = remaining.min(GROUP);
                 let width = u32::from(take_byte(bytes)?);
                 if width > 32 {
                     return Err(BAD);
@@ -102,7 +102,7 @@ pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), De
                     out.push(position as u32);
                     next = position + 1;
                 }
-                left -= group;
+                remaining -= group;
             }
             Ok(())
         }

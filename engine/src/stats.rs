@@ -22,7 +22,7 @@ pub struct ShardWrites {
 pub struct ShardStats {
     pub shard: ShardId,
     /// The shard's path relative to the data directory.
-    pub folder: String,
+    pub dir: String,
     pub writes: ShardWrites,
     pub cache_bytes_now: u64,
     pub tsm_files_now: u64,
@@ -67,7 +67,7 @@ pub struct Stats {
     pub wal_entries_replayed: u64,
     pub wal_records_replayed: u64,
     /// Corrupt WAL regions found at startup. [`Store::replays`](crate::store::Store::replays) lists them.
-    pub wal_damages: u64,
+    pub wal_corruptions: u64,
 
     // cache
     pub cache_bytes_now: u64,
@@ -120,7 +120,7 @@ pub struct Stats {
     pub scrub_files: u64,
     pub scrub_bytes: u64,
     /// File regions that were corrupt or unreadable.
-    pub scrub_damaged: u64,
+    pub scrub_corruptions: u64,
 
     // files
     pub shards_now: u64,

@@ -5,7 +5,7 @@ use futures_lite::future::block_on;
 use tidemark_engine::Error;
 use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
 
 use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
@@ -35,7 +35,7 @@ fn check(disk: &SimDisk, want: &Contents, what: &str) -> bool {
 }
 
 #[test]
-fn every_flipped_byte_is_named_or_harmless() {
+fn bit_flips_are_detected_or_harmless() {
     // Cold files differ only in their column encoding, so a sample of their bytes is enough.
     for (temperature, step) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
         let disk = disk();
@@ -44,9 +44,9 @@ fn every_flipped_byte_is_named_or_harmless() {
         let mut harmless = 0;
         for at in (0..length).step_by(step) {
             let mask = 1 << (at % 8);
-            disk.flip(PATH, at, mask);
+            disk.flip_bits(PATH, at, mask);
             harmless += usize::from(!check(&disk, &want, &format!("byte {at} ^ {mask:#x}")));
-            disk.flip(PATH, at, mask);
+            disk.flip_bits(PATH, at, mask);
         }
         // Only the padding before the footer and the magic number in the header are never read.
         assert!(harmless < 4096, "{harmless} of {length} bytes are not covered");
@@ -54,7 +54,7 @@ fn every_flipped_byte_is_named_or_harmless() {
 }
 
 #[test]
-fn every_cut_is_named() {
+fn truncation_is_detected() {
     let disk = disk();
     write(&disk, Temperature::Hot);
     let (want, bytes) = (read(&disk).expect("file is intact"), file_bytes(&disk));
@@ -68,18 +68,18 @@ fn every_cut_is_named() {
 }
 
 /// Scrubs a file and returns the total number of chunks and the number of corrupt chunks.
-async fn scrubbed(reader: TsmReader<SimDisk>) -> (usize, usize) {
-    let (mut scrub, pace) = (Scrub::new(reader), Pace::new());
-    let (mut pieces, mut damaged) = (0, 0);
-    while let Some(checked) = scrub.step(&pace).await {
-        pieces += 1;
-        damaged += usize::from(checked.is_err());
+async fn scrub_counts(reader: TsmReader<SimDisk>) -> (usize, usize) {
+    let (mut scrub, yield_budget) = (Scrub::new(reader), YieldBudget::new());
+    let (mut chunks, mut corrupt) = (0, 0);
+    while let Some(checked) = scrub.step(&yield_budget).await {
+        chunks += 1;
+        corrupt += usize::from(checked.is_err());
     }
-    (pieces, damaged)
+    (chunks, corrupt)
 }
 
 #[test]
-fn a_scrub_finds_each_damage_and_goes_on_behind_it() {
+fn scrub_detects_corruption_and_continues() {
     let disk = disk();
     write(&disk, Temperature::Hot);
     let length = file_bytes(&disk).len();
@@ -89,17 +89,17 @@ fn a_scrub_finds_each_damage_and_goes_on_behind_it() {
             // Open the file before corrupting it, which is the case that scrubbing exists for.
             let reader =
                 TsmReader::open(&disk, PATH, BlockCache::new(1 << 20)).await.expect("file is intact");
-            disk.flip(PATH, at, 0x10);
-            let (pieces, damaged) = scrubbed(reader.clone()).await;
-            disk.flip(PATH, at, 0x10);
-            assert!(damaged <= 1, "byte {at}");
-            assert_eq!(pieces, reader.page_count() + 1, "byte {at}");
-            found += damaged;
+            disk.flip_bits(PATH, at, 0x10);
+            let (chunks, corrupt) = scrub_counts(reader.clone()).await;
+            disk.flip_bits(PATH, at, 0x10);
+            assert!(corrupt <= 1, "byte {at}");
+            assert_eq!(chunks, reader.page_count() + 1, "byte {at}");
+            found += corrupt;
         });
     }
     assert!(found > 20, "{found} found");
     block_on(async {
         let reader = TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("file is intact");
-        assert_eq!(scrubbed(reader).await.1, 0);
+        assert_eq!(scrub_counts(reader).await.1, 0);
     });
 }

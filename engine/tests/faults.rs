@@ -11,91 +11,99 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
 
-use crate::support::workload::{Known, possible, workload};
+use crate::support::workload::{History, valid_states, workload};
 use crate::support::{
-    Model, Point, SECOND, beside, open, options, read_all, run, settle, shards, tidy, write, write_to,
+    Model, Point, SECOND, normalized, open, options, read_all, run, settle, shards, with_commit_loop, write,
+    write_to,
 };
 
 /// Runs the workload on a disk that may fail, and returns the history that the client observed.
-fn life(disk: &SimDisk) -> RefCell<Known> {
-    let known = RefCell::default();
+fn run_workload(disk: &SimDisk) -> RefCell<History> {
+    let history = RefCell::default();
     block_on(async {
         let Ok(store) = open(disk, options(0, &[0])).await else {
             assert!(disk.has_failed(), "startup failed without a disk fault");
             return;
         };
-        beside(&store, async {
-            let done = workload(&store, &known).await;
+        with_commit_loop(&store, async {
+            let done = workload(&store, &history).await;
             // Yield so that the WAL maintenance task can report its error.
             futures_lite::future::yield_now().await;
             if !disk.has_failed() {
                 return done.expect("workload succeeds without a disk fault");
             }
-            let refusal = store.refusal().expect("a failed write or sync makes the store read-only");
-            assert!(matches!(&refusal, Error::ReadOnly { reason } if reason.contains("Input/output error")));
+            let read_only =
+                store.read_only_error().expect("a failed write or sync makes the store read-only");
+            assert!(
+                matches!(&read_only, Error::ReadOnly { reason } if reason.contains("Input/output error"))
+            );
             let late = Point { measurement: 3, tag: 0, time: 999, fields: vec![(0, 1)] };
-            let refused = write(&store, &[late], u64::MAX / 2, 90 * SECOND).await;
-            assert!(matches!(refused, Err(Error::ReadOnly { .. })), "{refused:?} after {refusal}");
-            assert_eq!(store.check_writable().await, Err(refusal));
+            let result = write(&store, &[late], u64::MAX / 2, 90 * SECOND).await;
+            assert!(matches!(result, Err(Error::ReadOnly { .. })), "{result:?} after {read_only}");
+            assert_eq!(store.check_writable().await, Err(read_only));
             read_all(&store).await.expect("reads still work");
         })
         .await;
     });
-    known
+    history
 }
 
-fn check_all_acknowledged(disk: &SimDisk, known: &Known, when: &str) {
+fn check_all_acknowledged(disk: &SimDisk, history: &History, when: &str) {
     let store = block_on(open(disk, options(0, &[0]))).unwrap_or_else(|error| panic!("{when}: {error}"));
-    let held = run(&store, async { tidy(read_all(&store).await.expect("reads")) });
-    let possible = possible(known);
-    assert!(possible.contains(&held), "{when}: {held:?} is not one of {possible:?}");
+    let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+    let possible = valid_states(history);
+    assert!(possible.contains(&stored), "{when}: {stored:?} is not one of {possible:?}");
 }
 
 #[test]
-fn after_a_failed_write_or_sync_anywhere_nothing_is_acknowledged_and_a_restart_has_all() {
-    let whole = SimDisk::new(1);
-    life(&whole);
-    let (writes, syncs) = (whole.writes(), whole.syncs());
+fn failed_write_or_sync_stops_writes_and_loses_nothing() {
+    let fault_free = SimDisk::new(1);
+    run_workload(&fault_free);
+    let (writes, syncs) = (fault_free.writes(), fault_free.syncs());
     assert!(writes > 20 && syncs > 20, "the workload made only {writes} writes and {syncs} syncs");
-    let mut struck = 0;
+    let mut triggered = 0;
     for at in 0..writes + syncs {
         let disk = SimDisk::new(at + 3);
         match at < writes {
             true => disk.fail_write(at),
             false => disk.fail_sync(at - writes),
         }
-        let known = life(&disk);
-        struck += u64::from(disk.has_failed());
+        let history = run_workload(&disk);
+        triggered += u64::from(disk.has_failed());
         let kind = if at < writes { format!("write {at}") } else { format!("sync {}", at - writes) };
         // First restart only the process, which preserves the page cache. Then repeat with a power loss.
-        check_all_acknowledged(&disk.kill(), &known.borrow(), &format!("{kind} failed, then a kill"));
+        check_all_acknowledged(&disk.kill(), &history.borrow(), &format!("{kind} failed, then a kill"));
         let disk = SimDisk::new(at + 3);
         match at < writes {
             true => disk.fail_write(at),
             false => disk.fail_sync(at - writes),
         }
-        let known = life(&disk);
-        check_all_acknowledged(&disk.crash(), &known.borrow(), &format!("{kind} failed, then a power cut"));
+        let history = run_workload(&disk);
+        check_all_acknowledged(&disk.crash(), &history.borrow(), &format!("{kind} failed, then a power cut"));
     }
-    assert!(struck > (writes + syncs) * 9 / 10, "only {struck} of {} faults were triggered", writes + syncs);
+    assert!(
+        triggered > (writes + syncs) * 9 / 10,
+        "only {triggered} of {} faults were triggered",
+        writes + syncs
+    );
 }
 
 #[test]
-fn a_failed_read_anywhere_is_an_error_or_harmless_and_never_makes_the_store_read_only() {
+fn failed_read_is_never_wrong_and_leaves_store_writable() {
     let disk = SimDisk::new(1);
-    let known = life(&disk);
-    let possible = possible(&known.borrow());
+    let history = run_workload(&disk);
+    let possible = valid_states(&history.borrow());
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
     run(&store, store.views(&[])).expect("backlog drains");
     let mut errors = 0;
     for at in 0..60 {
         disk.fail_read(at);
         match run(&store, read_all(&store)) {
-            Ok(held) => assert!(possible.contains(&tidy(held)), "read {at} failed"),
+            Ok(stored) => assert!(possible.contains(&normalized(stored)), "read {at} failed"),
             Err(Error::Io { operation, .. }) if operation == "read" => errors += 1,
             Err(error) => panic!("read {at} failed: {error}"),
         }
-        assert_eq!(store.refusal(), None);
+        assert_eq!(store.read_only_error(), None);
     }
     assert!(errors > 0, "no read failed");
 }
@@ -107,7 +115,7 @@ enum Fault {
     Sync(u64),
 }
 
-fn everything() -> DeleteRequest {
+fn delete_all() -> DeleteRequest {
     DeleteRequest { shards: shards(), measurement: None, series: None, time: TimeRange::ALL, version: None }
 }
 
@@ -116,7 +124,7 @@ fn point(value: u8) -> Point {
 }
 
 #[test]
-fn a_delete_that_the_disk_cuts_short_never_shows_an_older_value() {
+fn failed_delete_never_exposes_an_older_value() {
     let faults = (0..12).flat_map(|at| [Fault::Write(at), Fault::Sync(at)]).chain([Fault::Full]);
     let (mut newest, mut failures) = (Model::new(), 0);
     write_to(&mut newest, &[point(2)]);
@@ -124,7 +132,7 @@ fn a_delete_that_the_disk_cuts_short_never_shows_an_older_value() {
         let disk = SimDisk::new(seed as u64);
         let is_done = block_on(async {
             let store = open(&disk, options(0, &[0])).await.expect("opens");
-            beside(&store, async {
+            with_commit_loop(&store, async {
                 // One value in a file, a newer one in the cache.
                 write(&store, &[point(1)], 1, SECOND).await.expect("written");
                 settle(&store, 60 * SECOND).await.expect("settles");
@@ -134,9 +142,9 @@ fn a_delete_that_the_disk_cuts_short_never_shows_an_older_value() {
                     Fault::Write(at) => disk.fail_write(at),
                     Fault::Sync(at) => disk.fail_sync(at),
                 }
-                let deleted = store.delete(everything(), 62 * SECOND).await;
-                let held = tidy(read_all(&store).await.expect("reads"));
-                assert!(held.is_empty() || held == newest && deleted.is_err(), "{fault:?}: {held:?}");
+                let deleted = store.delete(delete_all(), 62 * SECOND).await;
+                let stored = normalized(read_all(&store).await.expect("reads"));
+                assert!(stored.is_empty() || stored == newest && deleted.is_err(), "{fault:?}: {stored:?}");
                 failures += u64::from(deleted.is_err());
                 deleted.is_ok()
             })
@@ -146,8 +154,8 @@ fn a_delete_that_the_disk_cuts_short_never_shows_an_older_value() {
         for (disk, how) in [(killed, "killed"), (crashed, "power cut")] {
             disk.set_capacity(None);
             let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-            let held = run(&store, async { tidy(read_all(&store).await.expect("reads")) });
-            assert!(held.is_empty() || held == newest && !is_done, "{fault:?}, {how}: {held:?}");
+            let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+            assert!(stored.is_empty() || stored == newest && !is_done, "{fault:?}, {how}: {stored:?}");
         }
     }
     assert!(failures > 4, "{failures} deletes failed");
@@ -158,19 +166,19 @@ fn a_delete_repeated_after_a_full_disk_is_durable() {
     let disk = SimDisk::new(1);
     block_on(async {
         let store = open(&disk, options(0, &[0])).await.expect("opens");
-        beside(&store, async {
+        with_commit_loop(&store, async {
             // Flush the row, so that it exists only in a file and the delete needs no WAL entry.
             write(&store, &[point(1)], 1, SECOND).await.expect("written");
             settle(&store, 60 * SECOND).await.expect("settles");
             disk.set_capacity(Some(disk.used_bytes()));
-            let full = store.delete(everything(), 62 * SECOND).await;
+            let full = store.delete(delete_all(), 62 * SECOND).await;
             assert!(matches!(full, Err(Error::DiskFull { .. })), "{full:?}");
             disk.set_capacity(None);
-            store.delete(everything(), 63 * SECOND).await.expect("delete succeeds once space is available");
+            store.delete(delete_all(), 63 * SECOND).await.expect("delete succeeds once space is available");
         })
         .await;
     });
     let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-    let held = run(&store, async { tidy(read_all(&store).await.expect("reads")) });
-    assert!(held.is_empty(), "{held:?}");
+    let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+    assert!(stored.is_empty(), "{stored:?}");
 }

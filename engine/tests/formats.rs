@@ -22,7 +22,7 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies and reads a TSM file with the given bytes.
-fn contents_of(disk: &SimDisk, old: Vec<u8>) -> Contents {
+fn read_file(disk: &SimDisk, old: Vec<u8>) -> Contents {
     disk.put_file(PATH, old);
     block_on(async {
         let reader = TsmReader::open(disk, PATH, BlockCache::new(0)).await.expect("the old file opens");
@@ -32,25 +32,25 @@ fn contents_of(disk: &SimDisk, old: Vec<u8>) -> Contents {
 }
 
 #[test]
-fn tsm_files_keep_their_bytes() {
+fn tsm_output_matches_the_golden_file() {
     let disk = disk();
     write(&disk, Temperature::Hot);
     let written = file_bytes(&disk);
-    let want = contents_of(&disk, written.clone());
+    let want = read_file(&disk, written.clone());
     let old = golden("format1.tsm", &written);
-    assert!(contents_of(&disk, old.clone()) == want, "the golden file has different contents");
+    assert!(read_file(&disk, old.clone()) == want, "the golden file has different contents");
     let first = written.iter().zip(&old).position(|(a, b)| a != b);
     assert!(written == old, "the bytes written have changed, first at {first:?}");
 }
 
 #[test]
-fn of_files_whose_float_sums_are_made_in_another_order_only_statistics_differ() {
+fn float_summation_order_affects_only_statistics() {
     let disk = disk();
     write(&disk, Temperature::Hot);
-    let want = contents_of(&disk, file_bytes(&disk));
+    let want = read_file(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-        let mut old = contents_of(&disk, std::fs::read(path).expect("the golden file exists"));
+        let mut old = read_file(&disk, std::fs::read(path).expect("the golden file exists"));
         let pairs = want.summaries.iter().zip(&old.summaries);
         let differ = pairs.filter(|(now, then)| now != then).count();
         assert_eq!(

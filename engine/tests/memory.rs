@@ -21,29 +21,29 @@ use tidemark_engine::model::{BatchBuilder, SeriesKey, ShardGroupId, ShardId, Tim
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::{ShardWrite, Store};
-use tidemark_engine::tsm::Wanted;
+use tidemark_engine::tsm::ColumnSelection;
 
 use support::{
-    Model, Point, SECOND, learned, open, options, read_all, run, settle, shards, tidy, write, write_to,
-    writes_of,
+    Model, Point, SECOND, normalized, open, options, read_all, register_types, run, settle, shard_writes,
+    shards, write, write_to,
 };
 
 /// An allocator that tracks the bytes allocated by each thread.
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
-    static HELD: Cell<i64> = const { Cell::new(0) };
+    static ALLOCATED: Cell<i64> = const { Cell::new(0) };
     static PEAK: Cell<i64> = const { Cell::new(0) };
 }
 
 fn count(bytes: i64) {
-    let held = HELD.get() + bytes;
-    HELD.set(held);
-    PEAK.set(PEAK.get().max(held));
+    let allocated = ALLOCATED.get() + bytes;
+    ALLOCATED.set(allocated);
+    PEAK.set(PEAK.get().max(allocated));
 }
 
 // SAFETY: every method delegates to the system allocator.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as i64);
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
@@ -64,14 +64,14 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static COUNTING: CountingAllocator = CountingAllocator;
 
 /// Runs `work` and returns its result and the peak number of additional bytes that it allocated.
-fn peak_of<T>(work: impl FnOnce() -> T) -> (T, u64) {
-    let before = HELD.get();
+fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let before = ALLOCATED.get();
     PEAK.set(before);
-    let done = work();
-    (done, (PEAK.get() - before) as u64)
+    let result = work();
+    (result, (PEAK.get() - before) as u64)
 }
 
 /// Allowance for memory that no pool tracks, such as WAL buffers, plans and the current batch.
@@ -84,11 +84,11 @@ const STEP_BYTES: u64 = 8 << 20;
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     fields: u64,
-    fields_of_row: u64,
+    fields_per_row: u64,
     /// If set, one in this many rows has all fields.
     wide_rows: Option<u64>,
     /// Number of rows that share a timestamp. Each has different fields.
-    rows_of_time: u64,
+    rows_per_timestamp: u64,
     order: Order,
     rows: u64,
 }
@@ -98,7 +98,7 @@ enum Order {
     Ascending,
     /// Alternates between two clocks with a fixed offset.
     TwoClocks,
-    Anywhere,
+    Shuffled,
 }
 
 /// A linear congruential generator. Each test prints its seed.
@@ -110,17 +110,17 @@ impl Random {
         (self.0 >> 33) % bound
     }
 
-    fn of<T: Copy>(&mut self, choices: &[T]) -> T {
+    fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 
     fn shape(&mut self) -> Shape {
-        let fields = self.of(&[1, 10, 300, 4_000]);
-        let fields_of_row = self.of(&[1, 1, 3, 40]).min(fields);
-        let wide_rows = self.of(&[None, Some(2_500)]);
-        let rows_of_time = self.of(&[1, 1, 2, 1_000]);
-        let order = self.of(&[Order::Ascending, Order::TwoClocks, Order::Anywhere]);
-        Shape { fields, fields_of_row, wide_rows, rows_of_time, order, rows: 6_000 / fields_of_row }
+        let fields = self.choose(&[1, 10, 300, 4_000]);
+        let fields_per_row = self.choose(&[1, 1, 3, 40]).min(fields);
+        let wide_rows = self.choose(&[None, Some(2_500)]);
+        let rows_per_timestamp = self.choose(&[1, 1, 2, 1_000]);
+        let order = self.choose(&[Order::Ascending, Order::TwoClocks, Order::Shuffled]);
+        Shape { fields, fields_per_row, wide_rows, rows_per_timestamp, order, rows: 6_000 / fields_per_row }
     }
 }
 
@@ -134,11 +134,11 @@ fn value(field: u64, seed: u64) -> Value {
 
 impl Shape {
     fn time(&self, row: u64) -> i64 {
-        let (at, rows) = (row / self.rows_of_time, self.rows / self.rows_of_time + 1);
+        let (at, rows) = (row / self.rows_per_timestamp, self.rows / self.rows_per_timestamp + 1);
         let time = match self.order {
             Order::Ascending => at,
             Order::TwoClocks => at + if at.is_multiple_of(2) { 0 } else { 1_001 },
-            Order::Anywhere => at * 7_919 % rows,
+            Order::Shuffled => at * 7_919 % rows,
         };
         time as i64 * 10
     }
@@ -147,7 +147,7 @@ impl Shape {
     fn fields(&self, row: u64) -> Vec<u64> {
         let is_wide = self.wide_rows.is_some_and(|every| row % every == every / 2);
         let (first, count) =
-            if is_wide { (0, self.fields) } else { (row * self.fields_of_row, self.fields_of_row) };
+            if is_wide { (0, self.fields) } else { (row * self.fields_per_row, self.fields_per_row) };
         let mut fields: Vec<u64> = (first..first + count).map(|field| field % self.fields).collect();
         fields.sort_unstable();
         fields
@@ -171,7 +171,7 @@ impl Shape {
             }
             let write =
                 ShardWrite { shard: ShardId(10), group: ShardGroupId(1), batch: builder.finish(now, 1) };
-            learned(store, std::slice::from_ref(&write)).await.expect("fields are registered");
+            register_types(store, std::slice::from_ref(&write)).await.expect("fields are registered");
             store.write(vec![write], now).await.expect("written");
         }
     }
@@ -198,7 +198,7 @@ async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
             while let Some(series) = cursor.next().await? {
                 let rows = model.entry(series.key.clone()).or_default();
                 for block in &series.blocks {
-                    let read = reader.read_block(block, Wanted::All).await?;
+                    let read = reader.read_block(block, ColumnSelection::All).await?;
                     for (field, column) in &read.columns {
                         let name = &schema.field(*field).expect("a field of the schema").name;
                         for (at, time) in read.times.iter().enumerate() {
@@ -215,7 +215,7 @@ async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
 }
 
 /// Scans all fields and returns the number of values. Fails if the scan exceeds its memory budget.
-async fn ask(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u64, Error> {
+async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u64, Error> {
     let columns = (0..fields).map(|at| ScanColumn::Field {
         name: name(at),
         as_type: value(at, 0).field_type(),
@@ -230,7 +230,7 @@ async fn ask(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u6
         columns: columns.collect(),
         dimensions: Vec::new(),
         descending,
-        output: ScanOutput::Rows { limit: 0, ahead: false },
+        output: ScanOutput::Rows { limit: 0, lookahead: false },
         budget_bytes: store.pools().query.max(),
         series_max: 0,
     };
@@ -248,19 +248,19 @@ async fn ask(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u6
 
 /// Runs a few rounds of writes, queries and snapshots on one series, then a compaction. Checks the peak
 /// memory of each phase.
-fn holds_what_its_pools_say(seed: u64) {
+fn check_memory_bounds(seed: u64) {
     let mut random = Random(seed);
     let (disk, rounds) = (SimDisk::new(seed), 1 + random.below(3));
     let shapes: Vec<Shape> = (0..rounds).map(|_| random.shape()).collect();
     println!("seed {seed}: {shapes:?}");
     let mut small = options(0, &[0]);
-    small.cache_snapshot_bytes = random.of(&[64 << 10, 25 << 20]);
-    let (store, opening) = peak_of(|| block_on(open(&disk, small)).expect("opens"));
+    small.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
+    let (store, opening) = measure_peak(|| block_on(open(&disk, small)).expect("opens"));
     let mut model = Model::new();
-    let bound = |store: &Store<SimDisk>, what: &str, peak: u64| {
+    let check_peak = |store: &Store<SimDisk>, what: &str, peak: u64| {
         let pools = store.pools();
         let all = [&pools.write, &pools.index, &pools.block_cache, &pools.query, &pools.compaction];
-        let counted: u64 = all.iter().map(|pool| pool.history().0).sum();
+        let counted: u64 = all.iter().map(|pool| pool.peak_and_rejections().0).sum();
         // The simulated disk is also in memory, with its current contents, earlier contents, and the state
         // that a power loss would leave.
         let allowed = counted + UNCOUNTED_BYTES + 4 * disk.used_bytes();
@@ -268,58 +268,59 @@ fn holds_what_its_pools_say(seed: u64) {
             peak <= allowed,
             "seed {seed}, {what}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
         );
-        let (peak, max) = (pools.compaction.history().0, pools.compaction.max());
+        let (peak, max) = (pools.compaction.peak_and_rejections().0, pools.compaction.max());
         assert!(peak <= max + STEP_BYTES, "seed {seed}, {what}: {peak} of {max} bytes");
     };
-    bound(&store, "open", opening);
+    check_peak(&store, "open", opening);
     let fields = shapes.iter().map(|shape| shape.fields).max().unwrap_or(0);
     let mut now = SECOND;
     for (round, shape) in shapes.iter().enumerate() {
         let seed = 100 * round as u64;
         shape.write_to(&mut model, seed);
         let values: u64 = model.values().flat_map(|rows| rows.values()).map(|row| row.len() as u64).sum();
-        let asked = |store: &Store<SimDisk>, descending| match block_on(ask(store, fields, descending)) {
-            Ok(found) => assert_eq!(found, values, "wrong value count for {shape:?}"),
-            Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
-        };
-        let ((), peak) = peak_of(|| run(&store, shape.write(&store, seed, now)));
-        bound(&store, "write", peak);
-        let ((), peak) = peak_of(|| asked(&store, round % 2 == 0));
-        bound(&store, "query the cache", peak);
+        let query =
+            |store: &Store<SimDisk>, descending| match block_on(count_values(store, fields, descending)) {
+                Ok(found) => assert_eq!(found, values, "wrong value count for {shape:?}"),
+                Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
+            };
+        let ((), peak) = measure_peak(|| run(&store, shape.write(&store, seed, now)));
+        check_peak(&store, "write", peak);
+        let ((), peak) = measure_peak(|| query(&store, round % 2 == 0));
+        check_peak(&store, "query the cache", peak);
         now += 6 * SECOND;
-        let ((), peak) = peak_of(|| run(&store, settle(&store, now)).expect("settles"));
-        bound(&store, "snapshot", peak);
-        let ((), peak) = peak_of(|| asked(&store, round % 2 == 1));
-        bound(&store, "query the files", peak);
+        let ((), peak) = measure_peak(|| run(&store, settle(&store, now)).expect("settles"));
+        check_peak(&store, "snapshot", peak);
+        let ((), peak) = measure_peak(|| query(&store, round % 2 == 1));
+        check_peak(&store, "query the files", peak);
     }
-    let ((), peak) = peak_of(|| run(&store, settle(&store, now + 60 * SECOND)).expect("settles"));
-    bound(&store, "compaction", peak);
-    assert!(block_on(read_files(&store)).expect("reads") == tidy(model), "seed {seed}: wrong values");
+    let ((), peak) = measure_peak(|| run(&store, settle(&store, now + 60 * SECOND)).expect("settles"));
+    check_peak(&store, "compaction", peak);
+    assert!(block_on(read_files(&store)).expect("reads") == normalized(model), "seed {seed}: wrong values");
 }
 
 #[test]
-fn memory_follows_the_values_whatever_fields_a_row_has() {
+fn memory_is_bounded_for_any_row_shape() {
     let seed = std::env::var("TIDEMARK_SIM_SEED").ok().and_then(|seed| seed.parse().ok());
     match seed {
-        Some(seed) => holds_what_its_pools_say(seed),
-        None => (0..6).for_each(holds_what_its_pools_say),
+        Some(seed) => check_memory_bounds(seed),
+        None => (0..6).for_each(check_memory_bounds),
     }
 }
 
 /// Each row has one of thousands of fields, as when every counter is its own field.
 #[test]
-fn rows_with_one_of_thousands_of_fields_are_written_merged_and_asked_for_within_the_pools() {
+fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
     let shape = Shape {
         fields: 5_000,
-        fields_of_row: 1,
+        fields_per_row: 1,
         wide_rows: None,
-        rows_of_time: 1,
+        rows_per_timestamp: 1,
         order: Order::Ascending,
         rows: 20_000,
     };
     let disk = SimDisk::new(3);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    let ((), peak) = peak_of(|| {
+    let ((), peak) = measure_peak(|| {
         run(&store, async {
             shape.write(&store, 1, SECOND).await;
             settle(&store, 10 * SECOND).await.expect("settles");
@@ -328,7 +329,7 @@ fn rows_with_one_of_thousands_of_fields_are_written_merged_and_asked_for_within_
     assert!(peak < 64 << 20, "{peak} bytes for {} values", shape.rows);
     let mut model = Model::new();
     shape.write_to(&mut model, 1);
-    assert!(block_on(read_files(&store)).expect("reads") == tidy(model));
+    assert!(block_on(read_files(&store)).expect("reads") == normalized(model));
 }
 
 /// Enough memory to compact about three of the files below, plus the writer's buffer.
@@ -343,7 +344,7 @@ fn points(round: u8) -> Vec<Point> {
 }
 
 #[test]
-fn a_merge_that_does_not_fit_into_its_memory_is_done_with_fewer_files() {
+fn compaction_over_its_memory_limit_retries_with_fewer_files() {
     let disk = SimDisk::new(9);
     let mut small = options(0, &[0]);
     small.pools.compaction_bytes = POOL_BYTES;
@@ -358,7 +359,7 @@ fn a_merge_that_does_not_fit_into_its_memory_is_done_with_fewer_files() {
             settle(&store, now).await.expect("settles");
         }
         settle(&store, now + 60 * SECOND).await.expect("settles");
-        assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model));
+        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model));
     });
     let stats = store.stats();
     assert_eq!(stats.tsm_files_now, 1, "{stats:?}");
@@ -367,7 +368,7 @@ fn a_merge_that_does_not_fit_into_its_memory_is_done_with_fewer_files() {
 }
 
 #[test]
-fn a_write_that_finds_the_pool_nearly_full_waits_until_caches_are_in_files() {
+fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
     let mut small = options(0, &[0]);
     small.pools.write_bytes = 1 << 20;
     let store = block_on(open(&SimDisk::new(1), small)).expect("opens");
@@ -377,11 +378,11 @@ fn a_write_that_finds_the_pool_nearly_full_waits_until_caches_are_in_files() {
             round += 1;
         }
         assert!(!store.pools().write.is_full(), "the pool should be nearly full, but not full");
-        let writes = writes_of(&points(round), SECOND);
-        let mut waiting = pin!(store.write_room(&writes));
+        let writes = shard_writes(&points(round), SECOND);
+        let mut waiting = pin!(store.wait_for_capacity(&writes));
         assert!(poll_once(&mut waiting).await.is_none());
         settle(&store, SECOND).await.expect("settles");
         waiting.await;
-        store.write(writes_of(&points(round), SECOND), SECOND).await.expect("the pool has capacity");
+        store.write(shard_writes(&points(round), SECOND), SECOND).await.expect("the pool has capacity");
     });
 }

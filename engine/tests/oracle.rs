@@ -14,8 +14,8 @@ use tidemark_engine::store::{DeleteRequest, Store};
 
 use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, field_name, field_type, key, learned, open, options, read_all, retyped, run,
-    settle, shard_of, shards, tidy, write, write_to, writes_of,
+    Model, Point, SECOND, field_name, field_type, key, normalized, open, options, read_all, register_types,
+    retyped, run, settle, shard_of, shard_writes, shards, write, write_to,
 };
 
 #[derive(Debug, Clone)]
@@ -136,7 +136,7 @@ fn delete_from(model: &mut Model, measurement: Option<u8>, tag: Option<u8>, rang
 }
 
 /// How a session of the store ends.
-enum End {
+enum SessionEnd {
     Done,
     Crash,
     Restart,
@@ -152,17 +152,17 @@ fn check(operations: &[Operation], seed: u64) {
         let end = run(&store, session(&store, &mut rest, &mut model, &mut types, &mut now));
         drop(store);
         match end {
-            End::Done => return,
-            End::Crash => disk = disk.crash(),
-            End::Restart => {}
+            SessionEnd::Done => return,
+            SessionEnd::Crash => disk = disk.crash(),
+            SessionEnd::Restart => {}
         }
     }
 }
 
 /// Compares the files and caches, and what a scan returns, with the model.
 async fn compare(store: &Store<SimDisk>, model: &Model, when: &str) {
-    let expected = tidy(model.clone());
-    assert_eq!(tidy(read_all(store).await.expect("reads")), expected, "stored {when}");
+    let expected = normalized(model.clone());
+    assert_eq!(normalized(read_all(store).await.expect("reads")), expected, "stored {when}");
     let mut scanned = scan(store, 0, false, 0).await.expect("scans");
     scanned.extend(scan(store, 1, true, 0).await.expect("scans"));
     assert_eq!(scanned, expected, "scanned {when}");
@@ -177,8 +177,8 @@ async fn drop_during_write(
     overlap: Overlap,
     now: u64,
 ) {
-    let (name, writes) = (format!("m{measurement}").into_bytes(), writes_of(points, now));
-    learned(store, &writes).await.expect("registered");
+    let (name, writes) = (format!("m{measurement}").into_bytes(), shard_writes(points, now));
+    register_types(store, &writes).await.expect("registered");
     let write = async { drop(store.write(writes, now).await.expect("written")) };
     let delete = async {
         let (measurement, time) = (Some(name.clone()), TimeRange::ALL);
@@ -214,7 +214,7 @@ async fn session(
     model: &mut Model,
     types: &mut Types,
     now: &mut u64,
-) -> End {
+) -> SessionEnd {
     compare(store, model, "at start").await;
     while let Some((operation, later)) = rest.split_first() {
         *rest = later;
@@ -229,9 +229,9 @@ async fn session(
                 write_to(model, &admitted);
             }
             Operation::WriteChecked(points) => {
-                let mut writes = writes_of(points, *now);
+                let mut writes = shard_writes(points, *now);
                 writes.iter_mut().for_each(|write| write.batch.set_checked());
-                learned(store, &writes).await.expect("registered");
+                register_types(store, &writes).await.expect("registered");
                 store.write(writes, *now).await.expect("written");
                 types.register(points);
                 write_to(model, points);
@@ -245,16 +245,16 @@ async fn session(
                 match overlap {
                     Overlap::WithDelete => {
                         // Each shard may order the write before or after the delete, but must not split it.
-                        let held = read_all(store).await.expect("reads");
+                        let stored = read_all(store).await.expect("reads");
                         let is_dropped = |point: &Point| point.measurement == *measurement;
-                        let is_held = |point: &&Point| {
-                            let series = held.get(&key(point.measurement, point.tag));
+                        let is_stored = |point: &&Point| {
+                            let series = stored.get(&key(point.measurement, point.tag));
                             is_dropped(point) && series.is_some_and(|series| series.contains_key(&point.time))
                         };
-                        let after: Vec<_> = admitted_before.iter().filter(is_held).map(shard_of).collect();
-                        let mut left = admitted_before;
-                        left.retain(|point| !is_dropped(point) || after.contains(&shard_of(point)));
-                        write_to(model, &left);
+                        let after: Vec<_> = admitted_before.iter().filter(is_stored).map(shard_of).collect();
+                        let mut survivors = admitted_before;
+                        survivors.retain(|point| !is_dropped(point) || after.contains(&shard_of(point)));
+                        write_to(model, &survivors);
                     }
                     Overlap::AfterDelete => write_to(model, &admitted_before),
                     Overlap::AfterForget => write_to(model, &types.admitted(points)),
@@ -279,15 +279,15 @@ async fn session(
                 *now += seconds * SECOND;
                 settle(store, *now).await.expect("settles");
             }
-            Operation::Crash => return End::Crash,
+            Operation::Crash => return SessionEnd::Crash,
             Operation::Restart(snapshot) => {
                 store.close(*snapshot).await.expect("closes");
-                return End::Restart;
+                return SessionEnd::Restart;
             }
         }
         compare(store, model, &format!("after {operation:?}, {} left", rest.len())).await;
     }
-    End::Done
+    SessionEnd::Done
 }
 
 proptest! {
@@ -338,13 +338,13 @@ fn long_series_keep_the_last_value_of_any_type() {
 /// Covers files of every level, full compactions with tombstones, and blocks that are copied without
 /// decoding.
 #[test]
-fn long_series_survive_levels_of_merges() {
+fn long_series_survive_all_compaction_levels() {
     let disk = SimDisk::new(3);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    run(&store, write_and_merge(&store));
+    run(&store, write_and_compact(&store));
 }
 
-async fn write_and_merge(store: &Store<SimDisk>) {
+async fn write_and_compact(store: &Store<SimDisk>) {
     let mut model = Model::new();
     let mut now = SECOND;
     for round in 0..70i64 {
@@ -363,12 +363,12 @@ async fn write_and_merge(store: &Store<SimDisk>) {
         now += 6 * SECOND;
         settle(store, now).await.expect("settles");
     }
-    let levelled = store.stats();
+    let leveled = store.stats();
     assert!(
-        levelled.snapshots >= 70 && levelled.compactions >= 8 && levelled.compactions_full == 0,
-        "{levelled:?}"
+        leveled.snapshots >= 70 && leveled.compactions >= 8 && leveled.compactions_full == 0,
+        "{leveled:?}"
     );
-    assert_eq!(tidy(read_all(store).await.expect("reads")), tidy(model.clone()));
+    assert_eq!(normalized(read_all(store).await.expect("reads")), normalized(model.clone()));
     let time = TimeRange::new(100, 140);
     let request = DeleteRequest { shards: shards(), measurement: None, series: None, time, version: None };
     store.delete(request, now).await.expect("deleted");
@@ -377,20 +377,20 @@ async fn write_and_merge(store: &Store<SimDisk>) {
     settle(store, now).await.expect("settles");
     let full = store.stats();
     assert!(full.compactions_full >= 2 && full.tombstones_now == 0 && full.tsm_files_now <= 4, "{full:?}");
-    assert_eq!(tidy(read_all(store).await.expect("reads")), tidy(model));
+    assert_eq!(normalized(read_all(store).await.expect("reads")), normalized(model));
 }
 
 /// A small block between large ones has no neighbor to merge with. Unless it is copied, every compaction
 /// would re-encode it.
 #[test]
-fn a_small_block_between_large_ones_is_copied_and_small_neighbours_grow_together() {
+fn compaction_merges_only_adjacent_small_blocks() {
     let disk = SimDisk::new(4);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
     run(&store, async {
         let (mut model, mut now, mut time) = (Model::new(), SECOND, 1_000);
         let mut merged = Vec::new();
-        for pieces in [&[600, 50, 600][..], &[40, 40, 600]] {
-            for rows in pieces {
+        for block_sizes in [&[600, 50, 600][..], &[40, 40, 600]] {
+            for rows in block_sizes {
                 let points: Vec<Point> = (time..time + rows)
                     .map(|time| Point { measurement: 0, tag: 0, time, fields: vec![(1, time as u8)] })
                     .collect();
@@ -411,19 +411,19 @@ fn a_small_block_between_large_ones_is_copied_and_small_neighbours_grow_together
             ));
         }
         assert_eq!(merged, [(1, 3, 0), (2, 3 + 4, 2)]);
-        assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model));
+        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model));
     });
 }
 
 #[test]
-fn a_delete_leaves_files_without_such_series_as_they_are() {
+fn delete_does_not_touch_files_without_matching_series() {
     let disk = SimDisk::new(5);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    let folders = || {
+    let dirs = || {
         let mut shards: BTreeMap<String, Vec<(String, Vec<u8>)>> = BTreeMap::new();
         for (path, bytes) in disk.files().into_iter().filter(|(path, _)| path.starts_with("data/")) {
-            let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
-            shards.entry(folder).or_default().push((path, bytes));
+            let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir).to_owned();
+            shards.entry(dir).or_default().push((path, bytes));
         }
         shards
     };
@@ -432,7 +432,7 @@ fn a_delete_leaves_files_without_such_series_as_they_are() {
         let points = [point(0, 5), point(1, 5), point(2, 5), point(0, 2_000), point(1, 2_000)];
         write(&store, &points, SECOND, SECOND).await.expect("written");
         settle(&store, 60 * SECOND).await.expect("settles");
-        let before = folders();
+        let before = dirs();
         for (value, changed) in [("absent", &[][..]), ("v2", &["data/1/10"])] {
             let series = TagFilter::Equal { name: b"t".to_vec(), value: value.into() };
             let request = DeleteRequest {
@@ -443,11 +443,11 @@ fn a_delete_leaves_files_without_such_series_as_they_are() {
                 version: None,
             };
             store.delete(request, 61 * SECOND).await.expect("deleted");
-            let after = folders();
-            let differs = |folder: &&String| before.get(*folder) != after.get(*folder);
+            let after = dirs();
+            let differs = |dir: &&String| before.get(*dir) != after.get(*dir);
             assert_eq!(before.keys().filter(differs).collect::<Vec<_>>(), changed, "{value}");
         }
-        let left = tidy(read_all(&store).await.expect("reads"));
-        assert_eq!(left.len(), 2, "two series are left");
+        let remaining = normalized(read_all(&store).await.expect("reads"));
+        assert_eq!(remaining.len(), 2, "two series are left");
     });
 }

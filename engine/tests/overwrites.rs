@@ -14,11 +14,12 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{ShardRef, TagFilter, TimeRange, Version, series_key};
-use tidemark_engine::store::{DeleteRequest, MARK_ALONE, ShardWrite, Store, StoreOptions};
+use tidemark_engine::store::{DeleteRequest, STANDALONE_WATERMARK, ShardWrite, Store, StoreOptions};
 
 use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, batch_of, open, options, retyped, run, settle, shard_of, shards, tidy, write_to,
+    Model, Point, SECOND, normalized, open, options, retyped, run, settle, shard_of, shards, versioned_batch,
+    write_to,
 };
 
 #[derive(Debug, Clone)]
@@ -33,9 +34,9 @@ enum Step {
     /// Delivers this replica's next event.
     Arrive,
     /// Delivers the previous event again.
-    Again,
+    Duplicate,
     /// Advances the watermark to the oldest event that may still arrive.
-    Mark,
+    AdvanceWatermark,
     /// Advances time by this many seconds and runs the background work that is due.
     Wait(u64),
     Crash,
@@ -69,8 +70,8 @@ fn event() -> impl Strategy<Value = Event> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => Just(Step::Arrive),
-        1 => Just(Step::Again),
-        2 => Just(Step::Mark),
+        1 => Just(Step::Duplicate),
+        2 => Just(Step::AdvanceWatermark),
         3 => prop_oneof![Just(1u64), Just(6), Just(20), Just(20_000)].prop_map(Step::Wait),
         1 => Just(Step::Crash),
         1 => any::<bool>().prop_map(Step::Restart),
@@ -107,7 +108,7 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
                 .map(|points| {
                     let shard = shard_of(points[0]);
                     // The coordinator has checked the types.
-                    let mut batch = batch_of(&points, version);
+                    let mut batch = versioned_batch(&points, version);
                     batch.set_checked();
                     ShardWrite { shard: shard.shard, group: shard.group, batch }
                 })
@@ -136,57 +137,67 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
 }
 
 /// A replica that receives the events in its own order.
-struct Copy<'a> {
+struct Replica<'a> {
     events: &'a [Event],
     order: Vec<usize>,
     arrived: usize,
     now: u64,
     /// The lowest HLC timestamp of the writes that this replica never receives.
-    lacks: u64,
+    first_missing: u64,
 }
 
-impl Copy<'_> {
+impl Replica<'_> {
     /// Returns the result of applying the events received so far in version order.
     fn expected(&self) -> Model {
         let mut so_far = self.order[..self.arrived].to_vec();
         so_far.sort_unstable();
         let mut model = Model::new();
         so_far.into_iter().for_each(|event| apply(&mut model, &self.events[event]));
-        tidy(model)
+        normalized(model)
     }
 
     async fn check(&self, store: &Store<SimDisk>, after: &str) {
         let expected = self.expected();
-        let held = scan(store, 0, false, 0).await.expect("reads");
-        assert_eq!(tidy(held), expected, "after {after}, order {:?}, {} arrived", self.order, self.arrived);
+        let stored = scan(store, 0, false, 0).await.expect("reads");
+        assert_eq!(
+            normalized(stored),
+            expected,
+            "after {after}, order {:?}, {} arrived",
+            self.order,
+            self.arrived
+        );
         for descending in [false, true] {
             let mut first = expected.clone();
             for series in first.values_mut() {
                 let time = if descending { series.keys().next_back() } else { series.keys().next() }.copied();
                 series.retain(|other, _| Some(*other) == time);
             }
-            let held = scan(store, 0, descending, 1).await.expect("reads");
-            assert_eq!(tidy(held), first, "first or last rows after {after}, order {:?}", self.order);
+            let stored = scan(store, 0, descending, 1).await.expect("reads");
+            assert_eq!(normalized(stored), first, "first or last rows after {after}, order {:?}", self.order);
         }
     }
 
     /// Runs steps until the store stops, and returns whether it stopped because of a power loss. Returns
     /// `None` once all steps have run.
-    async fn live(&mut self, store: &Store<SimDisk>, steps: &mut std::slice::Iter<'_, Step>) -> Option<bool> {
+    async fn run_steps(
+        &mut self,
+        store: &Store<SimDisk>,
+        steps: &mut std::slice::Iter<'_, Step>,
+    ) -> Option<bool> {
         self.check(store, "startup").await;
         for step in steps {
             self.now += 1;
             match step {
-                Step::Arrive | Step::Again => {
+                Step::Arrive | Step::Duplicate => {
                     self.arrived +=
                         usize::from(matches!(step, Step::Arrive) && self.arrived < self.order.len());
                     let Some(&event) = self.order[..self.arrived].last() else { continue };
                     deliver(store, &self.events[event], version(event), self.now).await.expect("accepted");
                 }
-                Step::Mark => {
+                Step::AdvanceWatermark => {
                     // The most recent event may still be delivered again.
                     let open = self.order[self.arrived.saturating_sub(1)..].iter().min();
-                    store.set_mark(open.map_or(0, |event| version(*event).0).min(self.lacks));
+                    store.set_watermark(open.map_or(0, |event| version(*event).0).min(self.first_missing));
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
@@ -206,36 +217,36 @@ impl Copy<'_> {
 
 /// Returns options for a store with peers. The caches are so small that one generation is often sealed while
 /// another receives rows.
-fn peers() -> StoreOptions {
-    StoreOptions { mark: 0, cache_snapshot_bytes: 400, ..options(0, &[0]) }
+fn replica_options() -> StoreOptions {
+    StoreOptions { watermark: 0, cache_snapshot_bytes: 400, ..options(0, &[0]) }
 }
 
 /// Runs a replica through `steps`, delivers the remaining events, compacts it fully, and returns its
 /// contents.
-fn end_of(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model {
+fn final_contents(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
     order.sort_by_key(|event| event + late[event % late.len()]);
-    let mut copy = Copy { events, order, arrived: 0, now: SECOND, lacks: u64::MAX };
-    let store = lived(&mut copy, steps, seed);
-    merged_whole(&store, copy.now)
+    let mut replica = Replica { events, order, arrived: 0, now: SECOND, first_missing: u64::MAX };
+    let store = run_replica(&mut replica, steps, seed);
+    compact_and_read(&store, replica.now)
 }
 
-fn merged_whole(store: &Store<SimDisk>, now: u64) -> Model {
+fn compact_and_read(store: &Store<SimDisk>, now: u64) -> Model {
     run(store, async {
-        store.set_mark(MARK_ALONE - 1);
+        store.set_watermark(STANDALONE_WATERMARK - 1);
         settle(store, now + 20_000 * SECOND).await.expect("settles");
-        held_at_the_end(store).await
+        read_compacted(store).await
     })
 }
 
 /// Runs a replica through `steps` and then delivers the remaining events.
-fn lived(copy: &mut Copy<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
-    let rest = (0..copy.events.len()).map(|_| Step::Arrive).chain([Step::Wait(6)]);
+fn run_replica(replica: &mut Replica<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
+    let rest = (0..replica.events.len()).map(|_| Step::Arrive).chain([Step::Wait(6)]);
     let steps: Vec<Step> = steps.iter().cloned().chain(rest).collect();
     let (mut steps, mut disk) = (steps.iter(), SimDisk::new(seed));
     loop {
-        let store = block_on(open(&disk, peers())).expect("opens");
-        let ended = run(&store, copy.live(&store, &mut steps));
+        let store = block_on(open(&disk, replica_options())).expect("opens");
+        let ended = run(&store, replica.run_steps(&store, &mut steps));
         match ended {
             Some(true) => disk = disk.crash(),
             Some(false) => {}
@@ -246,7 +257,7 @@ fn lived(copy: &mut Copy<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
 
 /// Returns the contents of a fully compacted store with no events in flight. Asserts that no versions or
 /// tombstones remain.
-async fn held_at_the_end(store: &Store<SimDisk>) -> Model {
+async fn read_compacted(store: &Store<SimDisk>) -> Model {
     for view in store.views(&shards()).await.expect("views") {
         assert!(view.files.len() <= 1 && view.tombstones.is_empty());
         assert!(
@@ -254,24 +265,30 @@ async fn held_at_the_end(store: &Store<SimDisk>) -> Model {
             "all versions must eventually be dropped"
         );
     }
-    tidy(scan(store, 0, false, 0).await.expect("reads"))
+    normalized(scan(store, 0, false, 0).await.expect("reads"))
 }
 
 /// Copies the values with HLC timestamps in `since..=until` from one replica to another.
-fn give(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
+fn repair(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
     for shard in shards() {
         let span = (since, 0)..(until + 1, 0);
-        let listed = run(from, from.begin_newer(shard, span, since, now)).expect("exports");
-        let manifest = bring(from, to, shard, &listed, now);
-        run(to, to.take_newer(shard, &manifest)).expect("imports");
+        let encoded_manifest = run(from, from.export_versions(shard, span, since, now)).expect("exports");
+        let manifest = transfer_files(from, to, shard, &encoded_manifest, now);
+        run(to, to.import_versions(shard, &manifest)).expect("imports");
     }
 }
 
 /// Transfers and verifies the files that an encoded manifest lists.
-fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[u8], now: u64) -> Manifest {
-    let manifest = Manifest::from_bytes(listed).expect("a manifest");
+fn transfer_files(
+    from: &Store<SimDisk>,
+    to: &Store<SimDisk>,
+    shard: ShardRef,
+    encoded_manifest: &[u8],
+    now: u64,
+) -> Manifest {
+    let manifest = Manifest::from_bytes(encoded_manifest).expect("a manifest");
     for file in &manifest.files {
-        let read = run(from, from.read_outgoing(shard, file.id, 0, file.bytes as usize, now));
+        let read = run(from, from.read_export(shard, file.id, 0, file.bytes as usize, now));
         let mut bytes = read.expect("reads");
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         run(to, async {
@@ -287,35 +304,36 @@ fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[
 /// An import first deletes the new replica's own rows. That delete is still in the WAL, and replay must not
 /// apply it to the imported files.
 #[test]
-fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
+fn imported_replica_survives_an_immediate_power_loss() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
-    let owner = block_on(open(&SimDisk::new(1), peers())).expect("opens");
-    let joining = block_on(open(&disk, peers())).expect("opens");
+    let owner = block_on(open(&SimDisk::new(1), replica_options())).expect("opens");
+    let joining = block_on(open(&disk, replica_options())).expect("opens");
     let mut model = Model::new();
     for time in 0..3 {
         apply(&mut model, &write(time));
         run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("accepted");
     }
     run(&joining, deliver(&joining, &write(2), version(2), now)).expect("accepted");
-    owner.set_mark(2_000);
+    owner.set_watermark(2_000);
     for shard in shards() {
-        let listed = run(&owner, owner.begin_outgoing(shard, now)).expect("exports");
-        let manifest = bring(&owner, &joining, shard, &listed, now);
-        run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("imports");
+        let encoded_manifest = run(&owner, owner.export_files(shard, now)).expect("exports");
+        let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
+        run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
+            .expect("imports");
     }
-    let back = block_on(open(&disk.crash(), peers())).expect("opens");
-    assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), tidy(model));
+    let reopened = block_on(open(&disk.crash(), replica_options())).expect("opens");
+    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("reads")), normalized(model));
 }
 
 #[test]
-fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
+fn export_during_writes_contains_all_settled_rows() {
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
     let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
-    let owner = block_on(open(&disk, peers())).expect("opens");
+    let owner = block_on(open(&disk, replica_options())).expect("opens");
     let write = async |at: u64| {
         deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("accepted");
-        owner.set_mark(at + 1);
+        owner.set_watermark(at + 1);
     };
     run(&owner, write(1));
     disk.slow(5);
@@ -324,30 +342,32 @@ fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
             write(at).await;
         }
     };
-    let listed = run(&owner, zip(owner.begin_outgoing(shard, now), writes)).0.expect("exports");
-    let joining = block_on(open(&SimDisk::new(2), peers())).expect("opens");
-    let manifest = bring(&owner, &joining, shard, &listed, now);
-    run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("imports");
+    let encoded_manifest = run(&owner, zip(owner.export_files(shard, now), writes)).0.expect("exports");
+    let joining = block_on(open(&SimDisk::new(2), replica_options())).expect("opens");
+    let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
+    run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
+        .expect("imports");
     let mut settled = Model::new();
-    write_to(&mut settled, &(1..manifest.settled.0 as i64).map(point).collect::<Vec<_>>());
-    assert_eq!(tidy(run(&joining, scan(&joining, 0, false, 0)).expect("reads")), tidy(settled));
+    write_to(&mut settled, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
+    assert_eq!(normalized(run(&joining, scan(&joining, 0, false, 0)).expect("reads")), normalized(settled));
 }
 
 #[test]
-fn a_shard_that_comes_back_to_a_node_gets_nothing_of_its_first_stay_from_the_wal() {
+fn returning_shard_does_not_replay_its_old_wal_entries() {
     let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
-    let store = block_on(open(&disk, peers())).expect("opens");
+    let store = block_on(open(&disk, replica_options())).expect("opens");
     run(&store, deliver(&store, &write, version(0), now)).expect("accepted");
     for shard in shards() {
         run(&store, store.drop_shard(shard)).expect("shard is dropped");
         store.set_joining([shard.shard].into_iter().collect());
         // The other replica has since deleted the row and pruned the tombstone.
         let copy = Manifest::default();
-        run(&store, store.take_copy(shard, &copy, &[store.replayed(shard)], now)).expect("imports");
+        run(&store, store.import_replica(shard, &copy, &[store.replay_position(shard)], now))
+            .expect("imports");
     }
-    let back = block_on(open(&disk.crash(), peers())).expect("opens");
-    assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), Model::new());
+    let reopened = block_on(open(&disk.crash(), replica_options())).expect("opens");
+    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("reads")), Model::new());
 }
 
 proptest! {
@@ -362,9 +382,9 @@ proptest! {
     ) {
         let mut model = Model::new();
         events.iter().for_each(|event| apply(&mut model, event));
-        let late = end_of(&events, &lateness, &one, seed);
-        prop_assert_eq!(&late, &tidy(model));
-        prop_assert_eq!(end_of(&events, &[0], &other, seed), late);
+        let late = final_contents(&events, &lateness, &one, seed);
+        prop_assert_eq!(&late, &normalized(model));
+        prop_assert_eq!(final_contents(&events, &[0], &other, seed), late);
     }
 
     #[test]
@@ -385,95 +405,97 @@ proptest! {
             let mut order: Vec<usize> = (0..events.len()).filter(|event| !is_missing(*event, at)).collect();
             order.sort_by_key(|event| event + lateness[event % lateness.len()]);
             let first = (0..events.len()).find(|event| is_missing(*event, at));
-            let since = first.map_or(MARK_ALONE - 1, |event| version(event).0);
+            let since = first.map_or(STANDALONE_WATERMARK - 1, |event| version(event).0);
             let last = (0..events.len()).rfind(|event| is_missing(*event, at));
             let until = last.map_or(since, |event| version(event).0);
-            let mut replica = Copy { events: &events, order, arrived: 0, now: SECOND, lacks: since };
-            let store = lived(&mut replica, &steps[at], seed);
+            let mut replica = Replica { events: &events, order, arrived: 0, now: SECOND, first_missing: since };
+            let store = run_replica(&mut replica, &steps[at], seed);
             run(&store, async {
-                store.set_mark(since);
+                store.set_watermark(since);
                 settle(&store, replica.now + waits[at] * 20_000 * SECOND).await.expect("settles");
             });
             (store, (since, until), replica.now + 20_000 * SECOND)
         });
         let [(one, one_gap, now), (other, other_gap, _)] = &replicas;
-        give(one, other, *other_gap, *now);
-        give(other, one, *one_gap, *now);
+        repair(one, other, *other_gap, *now);
+        repair(other, one, *one_gap, *now);
         for (store, _, now) in &replicas {
-            prop_assert_eq!(merged_whole(store, *now), tidy(model.clone()));
+            prop_assert_eq!(compact_and_read(store, *now), normalized(model.clone()));
         }
     }
 }
 
 /// A small cache is compacted directly into the shard's file, which drops the row versions.
 #[test]
-fn what_lost_its_versions_in_a_small_merge_is_given_to_who_lacks_it() {
+fn repair_includes_rows_whose_versions_were_dropped() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 0)] }]);
     let events = [write(0), write(1), write(0), write(0)];
     let mut model = Model::new();
     events.iter().for_each(|event| apply(&mut model, event));
     let steps = [vec![], vec![Step::Arrive, Step::Restart(true)]];
     let orders = [vec![0, 2, 3], vec![0, 1, 3]];
-    let [(one, _), (other, now)] = [(0, 1_000), (1, 1_001)].map(|(at, lacks)| {
+    let [(one, _), (other, now)] = [(0, 1_000), (1, 1_001)].map(|(at, first_missing)| {
         let order = orders[at].clone();
-        let mut copy = Copy { events: &events, order, arrived: 0, now: SECOND, lacks };
-        let store = lived(&mut copy, &steps[at], 1);
+        let mut replica = Replica { events: &events, order, arrived: 0, now: SECOND, first_missing };
+        let store = run_replica(&mut replica, &steps[at], 1);
         run(&store, async {
-            store.set_mark(lacks);
-            settle(&store, copy.now + at as u64 * 20_000 * SECOND).await.expect("settles");
+            store.set_watermark(first_missing);
+            settle(&store, replica.now + at as u64 * 20_000 * SECOND).await.expect("settles");
         });
-        (store, copy.now + 20_000 * SECOND)
+        (store, replica.now + 20_000 * SECOND)
     });
-    give(&other, &one, (1_000, 1_000), now);
-    assert_eq!(merged_whole(&one, now), tidy(model));
+    repair(&other, &one, (1_000, 1_000), now);
+    assert_eq!(compact_and_read(&one, now), normalized(model));
 }
 
 /// Files written while the node had peers contain versions. Rows written later have none, but must still
 /// count as newer.
 #[test]
-fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on() {
+fn last_arrival_wins_after_all_peers_are_removed() {
     let write = |seed| Event::Write(vec![Point { measurement: 0, tag: 0, time: 5, fields: vec![(1, seed)] }]);
-    let holds = async |store: &Store<SimDisk>, seed| {
+    let assert_value = async |store: &Store<SimDisk>, seed| {
         let mut expected = Model::new();
         apply(&mut expected, &write(seed));
         assert_eq!(scan(store, 0, false, 0).await.expect("reads"), expected);
     };
     let (disk, mut now) = (SimDisk::new(1), SECOND);
-    let store = block_on(open(&disk, peers())).expect("opens");
+    let store = block_on(open(&disk, replica_options())).expect("opens");
     run(&store, async {
-        for (clock, stays) in [(30, 30), (20, 30), (10, 30)] {
+        for (clock, winner) in [(30, 30), (20, 30), (10, 30)] {
             deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
-            holds(&store, stays).await;
+            assert_value(&store, winner).await;
             now += 6 * SECOND;
             settle(&store, now).await.expect("settles");
-            holds(&store, stays).await;
+            assert_value(&store, winner).await;
         }
-        store.set_mark(MARK_ALONE);
+        store.set_watermark(STANDALONE_WATERMARK);
         for clock in [40, 50] {
             deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
-            holds(&store, clock).await;
+            assert_value(&store, clock).await;
             now += 6 * SECOND;
             settle(&store, now).await.expect("settles");
-            holds(&store, clock).await;
+            assert_value(&store, clock).await;
         }
     });
-    let store = block_on(open(&disk.crash(), StoreOptions { mark: MARK_ALONE, ..peers() })).expect("opens");
+    let store =
+        block_on(open(&disk.crash(), StoreOptions { watermark: STANDALONE_WATERMARK, ..replica_options() }))
+            .expect("opens");
     run(&store, async {
         deliver(&store, &write(60), (60, 1), now).await.expect("accepted");
-        holds(&store, 60).await;
+        assert_value(&store, 60).await;
         settle(&store, now + 20_000 * SECOND).await.expect("settles");
-        assert_eq!(held_at_the_end(&store).await.len(), 1);
-        holds(&store, 60).await;
+        assert_eq!(read_compacted(&store).await.len(), 1);
+        assert_value(&store, 60).await;
     });
 }
 
 /// The delete arrives late, and is still in the WAL when the shard's files are compacted.
 #[test]
-fn a_late_delete_that_a_start_carries_out_again_takes_nothing_newer() {
+fn replayed_late_delete_keeps_newer_rows() {
     // With fewer rows, the cache would be compacted directly into the files.
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(1, 7)] };
     let write = |nth: i64| Event::Write((40 * nth..40 * (nth + 1)).map(point).collect());
-    let options = || StoreOptions { mark: 0, ..options(0, &[0]) };
+    let options = || StoreOptions { watermark: 0, ..options(0, &[0]) };
     let (disk, mut now, mut expected) = (SimDisk::new(1), SECOND, Model::new());
     let store = block_on(open(&disk, options())).expect("opens");
     run(&store, async {
@@ -488,7 +510,7 @@ fn a_late_delete_that_a_start_carries_out_again_takes_nothing_newer() {
         apply(&mut expected, &write(8));
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
         deliver(&store, &delete, (20, 1), now).await.expect("accepted");
-        store.set_mark(60);
+        store.set_watermark(60);
         settle(&store, now).await.expect("settles");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
         assert_eq!(scan(&store, 0, false, 0).await.expect("reads"), expected);

@@ -8,7 +8,7 @@ use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, S
 use tidemark_engine::store::{LiveShards, ShardWrite, Store};
 
 use crate::support::{
-    Point, SECOND, live_until, open, options, read_all, read_views, run, settle, shards, write,
+    Point, SECOND, open, options, read_all, read_views, run, run_background_until, settle, shards, write,
 };
 
 /// The directory of `shards()[0]`, which holds the points of these tests.
@@ -23,7 +23,7 @@ fn open_store(disk: &SimDisk) -> Store<SimDisk> {
 async fn write_in_minute(store: &Store<SimDisk>, minute: u64) {
     let point = Point { measurement: 0, tag: 0, time: minute as i64, fields: vec![(0, 1)] };
     write(store, &[point], minute, minute * MINUTE).await.expect("written");
-    live_until(store, minute * MINUTE, (minute + 1) * MINUTE).await;
+    run_background_until(store, minute * MINUTE, (minute + 1) * MINUTE).await;
     read_all(store).await.expect("reads");
 }
 
@@ -59,17 +59,17 @@ fn a_dropped_shard_is_removed_after_its_last_query() {
         write_in_minute(&store, 1).await;
         let views = store.views(&shards()).await.expect("reads");
         store.drop_shard(shards()[0]).await.expect("dropped");
-        live_until(&store, 2 * MINUTE, 3 * MINUTE).await;
+        run_background_until(&store, 2 * MINUTE, 3 * MINUTE).await;
         assert_eq!(read_views(&views).await.expect("reads").len(), 1);
         drop(views);
-        live_until(&store, 3 * MINUTE, 4 * MINUTE).await;
+        run_background_until(&store, 3 * MINUTE, 4 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
     });
     assert_eq!(disk.removed_while_open(), [""; 0]);
 }
 
 #[test]
-fn a_directory_is_removed_when_the_file_system_lets_go_of_it() {
+fn directory_is_removed_once_hidden_nfs_files_are_gone() {
     let disk = SimDisk::new(1);
     let store = open_store(&disk);
     run(&store, async {
@@ -79,13 +79,13 @@ fn a_directory_is_removed_when_the_file_system_lets_go_of_it() {
         store.drop_shard(shards()[0]).await.expect("dropped");
         assert_eq!(files_in(&disk, SHARD), [".nfs000000000001"]);
         disk.remove_file(&hidden).await.expect("removed");
-        live_until(&store, 2 * MINUTE, 3 * MINUTE).await;
+        run_background_until(&store, 2 * MINUTE, 3 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
     });
 }
 
 #[test]
-fn failed_removals_are_retried_and_writes_go_on() {
+fn failed_removals_are_retried_without_blocking_writes() {
     let disk = SimDisk::new(1);
     let store = open_store(&disk);
     run(&store, async {
@@ -95,14 +95,14 @@ fn failed_removals_are_retried_and_writes_go_on() {
         }
         assert!(files_in(&disk, SHARD).len() > 2 && files_in(&disk, "wal/0").len() > 1);
         disk.fail_removals(false);
-        live_until(&store, 4 * MINUTE, 5 * MINUTE).await;
+        run_background_until(&store, 4 * MINUTE, 5 * MINUTE).await;
         assert_eq!((files_in(&disk, SHARD).len(), files_in(&disk, "wal/0").len()), (2, 1));
 
         disk.fail_removals(true);
         store.drop_shard(shards()[0]).await.expect("dropped");
         assert_eq!(store.check_writable().await, Ok(()));
         disk.fail_removals(false);
-        live_until(&store, 5 * MINUTE, 6 * MINUTE).await;
+        run_background_until(&store, 5 * MINUTE, 6 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
     });
 }
@@ -122,7 +122,7 @@ fn large_write() -> ShardWrite {
 }
 
 #[test]
-fn a_failed_removal_does_not_hide_the_failed_write_before_it() {
+fn failed_removal_does_not_mask_a_failed_write() {
     let disk = SimDisk::new(1);
     let store = open_store(&disk);
     run(&store, async {
@@ -130,7 +130,7 @@ fn a_failed_removal_does_not_hide_the_failed_write_before_it() {
         disk.fail_write(0);
         disk.fail_removals(true);
         let error = settle(&store, MINUTE).await.expect_err("the snapshot fails");
-        assert!(error.is_failed_write() && store.refusal().is_some(), "{error}");
+        assert!(error.is_failed_write() && store.read_only_error().is_some(), "{error}");
     });
 }
 
@@ -152,7 +152,7 @@ fn leftovers_that_cannot_be_removed_do_not_prevent_startup() {
 }
 
 #[test]
-fn a_leftover_that_cannot_be_removed_does_not_block_the_file_of_its_name() {
+fn unremovable_temp_file_does_not_block_a_snapshot() {
     let disk = SimDisk::new(1);
     disk.put_file(&format!("{SHARD}/000000001.tsm.tmp"), vec![1; 1 << 16]);
     disk.fail_removals(true);
@@ -202,25 +202,29 @@ fn foreign_files_survive_startup_compaction_and_drops() {
         }
         store.drop_shard(shards()[0]).await.expect("dropped");
     });
-    let mut left: Vec<String> = disk.files().into_iter().map(|(path, _)| path).collect();
-    left.retain(|path| {
+    let mut remaining: Vec<String> = disk.files().into_iter().map(|(path, _)| path).collect();
+    remaining.retain(|path| {
         !(path.ends_with(".seg") && (path.starts_with("wal/") || path.starts_with("data/1/")))
     });
-    assert_eq!(left, foreign);
+    assert_eq!(remaining, foreign);
 }
 
 #[test]
 fn the_files_of_a_shard_without_a_manifest_are_kept() {
     let mut disk = SimDisk::new(1);
-    let mut kept = Vec::new();
+    let mut earlier_files = Vec::new();
     for minute in 1..4 {
         let store = open_store(&disk);
         run(&store, write_in_minute(&store, minute));
         let files = disk.files();
-        assert!(kept.iter().all(|bytes| files.iter().any(|file| file.1 == *bytes)), "minute {minute}");
-        kept.extend(files.into_iter().filter(|(path, _)| path.ends_with(".tsm")).map(|(_, bytes)| bytes));
+        assert!(
+            earlier_files.iter().all(|bytes| files.iter().any(|file| file.1 == *bytes)),
+            "minute {minute}"
+        );
+        earlier_files
+            .extend(files.into_iter().filter(|(path, _)| path.ends_with(".tsm")).map(|(_, bytes)| bytes));
         block_on(disk.remove_file(&format!("{SHARD}/manifest"))).expect("removed");
         disk = disk.kill();
     }
-    assert_eq!(kept.len(), 3);
+    assert_eq!(earlier_files.len(), 3);
 }

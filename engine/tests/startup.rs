@@ -6,7 +6,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
 
 use crate::support::{
-    Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to,
+    Model, Point, SECOND, normalized, open, options, read_all, run, settle, shards, write, write_to,
 };
 
 /// Returns points that cover both shard groups and all shards.
@@ -36,22 +36,22 @@ fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
 }
 
 #[test]
-fn what_is_written_before_all_is_placed_stays_the_later_one() {
+fn writes_during_deferred_replay_win_over_replayed_rows() {
     let (mut disk, mut model) = with_wal(1, 60);
-    for life in 10..14 {
+    for restart in 10..14 {
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
         run(&store, async {
             assert_eq!(store.stats().cache_rows_now, 0, "replay has not started yet");
-            for seed in [life, life + 10] {
+            for seed in [restart, restart + 10] {
                 write(&store, &points(seed), 100, SECOND).await.expect("written");
                 write_to(&mut model, &points(seed));
             }
             assert!(store.stats().backlog_bytes_now > 0, "writes queue behind the replay");
-            if life % 2 == 0 {
+            if restart % 2 == 0 {
                 assert_eq!(
-                    tidy(read_all(&store).await.expect("reads")),
-                    tidy(model.clone()),
-                    "restart {life}"
+                    normalized(read_all(&store).await.expect("reads")),
+                    normalized(model.clone()),
+                    "restart {restart}"
                 );
                 assert_eq!(store.stats().backlog_bytes_now, 0);
             }
@@ -61,12 +61,12 @@ fn what_is_written_before_all_is_placed_stays_the_later_one() {
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
     run(&store, async {
         settle(&store, 60 * SECOND).await.expect("settles");
-        assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model), "in files");
+        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model), "in files");
     });
 }
 
 #[test]
-fn a_delete_reaches_what_waits() {
+fn delete_applies_to_rows_in_the_backlog() {
     let (disk, _) = with_wal(2, 3);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
     run(&store, async {
@@ -79,14 +79,14 @@ fn a_delete_reaches_what_waits() {
             version: None,
         };
         store.delete(everything, SECOND).await.expect("deleted");
-        assert!(tidy(read_all(&store).await.expect("reads")).is_empty());
+        assert!(normalized(read_all(&store).await.expect("reads")).is_empty());
     });
     let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-    assert!(tidy(run(&store, read_all(&store)).expect("reads")).is_empty(), "after a power cut");
+    assert!(normalized(run(&store, read_all(&store)).expect("reads")).is_empty(), "after a power cut");
 }
 
 #[test]
-fn a_wal_that_does_not_fit_into_the_caches_goes_to_files_while_it_is_placed() {
+fn wal_larger_than_the_caches_is_flushed_during_replay() {
     let (disk, model) = with_wal(3, 100);
     for write_bytes in [2 << 10, 8 << 10, 32 << 10, 128 << 10] {
         let mut small = options(0, &[0]);
@@ -96,8 +96,8 @@ fn a_wal_that_does_not_fit_into_the_caches_goes_to_files_while_it_is_placed() {
         assert_eq!(store.stats().snapshots, 0, "replay has not started yet");
         run(&store, async {
             assert_eq!(
-                tidy(read_all(&store).await.expect("reads")),
-                tidy(model.clone()),
+                normalized(read_all(&store).await.expect("reads")),
+                normalized(model.clone()),
                 "{write_bytes} bytes"
             );
         });
@@ -107,23 +107,23 @@ fn a_wal_that_does_not_fit_into_the_caches_goes_to_files_while_it_is_placed() {
         );
         // The flushed files and the remaining WAL together must still contain every row.
         let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-        let held = run(&store, read_all(&store)).expect("reads");
-        assert_eq!(tidy(held), tidy(model.clone()), "{write_bytes} bytes, after a power cut");
+        let stored = run(&store, read_all(&store)).expect("reads");
+        assert_eq!(normalized(stored), normalized(model.clone()), "{write_bytes} bytes, after a power cut");
     }
 }
 
 #[test]
-fn an_end_right_after_the_start_leaves_all_in_files() {
+fn shutdown_right_after_startup_flushes_everything() {
     let (disk, model) = with_wal(4, 5);
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
     run(&store, store.close(true)).expect("closes");
     let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
     assert_eq!(store.stats().backlog_bytes_now, 0, "nothing to replay");
-    assert_eq!(tidy(run(&store, read_all(&store)).expect("reads")), tidy(model));
+    assert_eq!(normalized(run(&store, read_all(&store)).expect("reads")), normalized(model));
 }
 
 #[test]
-fn damage_that_comes_before_all_is_placed_is_told_and_nothing_served_without_it() {
+fn corruption_during_deferred_replay_fails_reads() {
     let (disk, model) = with_wal(5, 20);
     let segment = disk
         .files()
@@ -133,15 +133,15 @@ fn damage_that_comes_before_all_is_placed_is_told_and_nothing_served_without_it(
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("a record");
     for at in (0..end).step_by(end / 30) {
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-        disk.flip(&path, at, 4);
+        disk.flip_bits(&path, at, 4);
         match run(&store, read_all(&store)) {
             // The flipped bit was in padding.
-            Ok(held) => assert_eq!(tidy(held), tidy(model.clone()), "byte {at}"),
+            Ok(stored) => assert_eq!(normalized(stored), normalized(model.clone()), "byte {at}"),
             Err(error) => {
                 assert!(error.to_string().contains("wal/0"), "byte {at}: {error}");
-                assert!(store.refusal().is_some(), "byte {at}: {error}");
+                assert!(store.read_only_error().is_some(), "byte {at}: {error}");
             }
         }
-        disk.flip(&path, at, 4);
+        disk.flip_bits(&path, at, 4);
     }
 }

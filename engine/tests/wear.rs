@@ -5,7 +5,7 @@ use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::store::{Store, StoreOptions};
 
-use crate::support::{Point, SECOND, live_until, open, read_all, run, shards, write};
+use crate::support::{Point, SECOND, open, read_all, run, run_background_until, shards, write};
 
 fn open_with_defaults(disk: &SimDisk) -> Store<SimDisk> {
     block_on(open(disk, StoreOptions { shards: shards(), ..StoreOptions::new(0, 256 << 20) })).expect("opens")
@@ -26,7 +26,7 @@ fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
         for request in 1..=requests {
             let now = request * interval_s * SECOND;
             write(&store, &points(series, request), now, now).await.expect("written");
-            live_until(&store, now, now + interval_s * SECOND).await;
+            run_background_until(&store, now, now + interval_s * SECOND).await;
         }
         (store.stats().wal_bytes / requests).next_multiple_of(BLOCK_BYTES as u64)
     });
@@ -41,7 +41,7 @@ fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
 }
 
 #[test]
-fn a_slow_sender_costs_little_more_than_its_wal_records() {
+fn slow_sender_writes_little_more_than_its_wal_records() {
     for interval_s in [1, 7, 10, 20, 300] {
         check(1, interval_s, 100, 512);
         check(200, interval_s, 100, 512);
@@ -52,26 +52,26 @@ fn a_slow_sender_costs_little_more_than_its_wal_records() {
 }
 
 #[test]
-fn a_rare_sender_costs_a_snapshot_and_no_full_compaction() {
+fn rare_sender_causes_snapshots_but_no_full_compaction() {
     // Allow one file and one manifest per request, plus a share of the eight-file compactions.
     check(1, 3600, 100, 3 * BLOCK_BYTES as u64);
 }
 
 #[test]
-fn a_slow_sender_keeps_the_wal_short() {
+fn slow_sender_keeps_the_wal_short() {
     let store = open_with_defaults(&SimDisk::new(1));
     run(&store, async {
         for request in 1..=7000 {
             let now = request * 10 * SECOND;
             write(&store, &points(1, request), now, now).await.expect("written");
-            live_until(&store, now, now + 10 * SECOND).await;
+            run_background_until(&store, now, now + 10 * SECOND).await;
             assert!(store.stats().wal_bytes_now <= 20 << 20, "after {request} requests");
         }
     });
 }
 
 #[test]
-fn a_bulk_load_gets_spare_segments_and_settles_within_seconds() {
+fn bulk_load_uses_spares_and_is_compacted_within_seconds() {
     let store = open_with_defaults(&SimDisk::new(1));
     run(&store, async {
         let mut had_spare = false;
@@ -82,24 +82,24 @@ fn a_bulk_load_gets_spare_segments_and_settles_within_seconds() {
             had_spare |= store.stats().wal_spares_now > 0;
         }
         assert!(had_spare, "{:?}", store.stats());
-        live_until(&store, SECOND, 12 * SECOND).await;
+        run_background_until(&store, SECOND, 12 * SECOND).await;
         let stats = store.stats();
         assert_eq!((stats.cache_rows_now, stats.wal_bytes_now, stats.tsm_files_now), (0, 0, 2));
     });
 }
 
 #[test]
-fn a_small_shard_settles_within_seconds_when_its_digest_is_wanted() {
+fn digest_request_flushes_a_small_shard_within_seconds() {
     let store = open_with_defaults(&SimDisk::new(1));
     run(&store, async {
         for hour in 1..=3 {
             let now = hour * 3600 * SECOND;
-            live_until(&store, now - 3599 * SECOND, now).await;
+            run_background_until(&store, now - 3599 * SECOND, now).await;
             write(&store, &points(1, hour), now, now).await.expect("written");
         }
         let now = 3 * 3600 * SECOND;
-        assert!(store.content(shards()[2]).await.expect("reads").is_none());
-        live_until(&store, now, now + 12 * SECOND).await;
-        assert!(store.content(shards()[2]).await.expect("reads").is_some());
+        assert!(store.digest(shards()[2]).await.expect("reads").is_none());
+        run_background_until(&store, now, now + 12 * SECOND).await;
+        assert!(store.digest(shards()[2]).await.expect("reads").is_some());
     });
 }

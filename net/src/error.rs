@@ -25,14 +25,14 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(error) => write!(f, "{error}"),
-            Self::Protocol(what) => f.write_str(what),
+            Self::Protocol(message) => f.write_str(message),
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::PoolFull { wanted, limit } => {
                 // The client library parses this message.
                 write!(f, "no room for {wanted} bytes of a request body; the pool has {limit}")
             }
-            Self::Gzip(what) => f.write_str(what),
+            Self::Gzip(message) => f.write_str(message),
         }
     }
 }

@@ -20,10 +20,10 @@ pub const BODY_STEP_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of a rejected body that are discarded to keep the connection open. Matches Go's server,
 /// which clients are tested against.
-pub const BODY_REST_BYTES_MAX: u64 = 256 << 10;
+pub const BODY_DRAIN_BYTES_MAX: u64 = 256 << 10;
 
 /// A client that stalls this long within a rejected body is assumed to be waiting for the response.
-pub const BODY_REST_SILENCE_MAX: Duration = Duration::from_secs(1);
+pub const BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long input is discarded after a final response. Closing with unread input resets the connection, which
 /// can destroy the response.
@@ -37,10 +37,10 @@ pub const INFLATE_STEP_BYTES: usize = 32 << 10;
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time without progress while reading a body.
-pub const BODY_SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time without progress while writing a response.
-pub const WRITE_SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a cancellable request runs before a client that has stopped sending is probed. A quicker response
 /// is sent in one write, for simple clients that read only once.
@@ -57,4 +57,4 @@ pub const UNSENT_BYTES_MAX: u32 = 64 << 10;
 pub const ACCEPT_BACKLOG: i32 = 1024;
 
 /// A connection without requests for this long does not count as load when new ones are assigned to cores.
-pub const QUIET_AFTER: Duration = Duration::from_millis(500);
+pub const IDLE_AFTER: Duration = Duration::from_millis(500);

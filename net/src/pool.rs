@@ -59,14 +59,14 @@ impl Pool {
         if bytes > self.0.limit {
             return Err(Error::TooLarge { bytes_max: self.0.limit });
         }
-        if self.0.waiting.borrow().is_empty() && self.take(bytes) {
+        if self.0.waiting.borrow().is_empty() && self.try_acquire(bytes) {
             return Ok(Reservation { pool: self.clone(), bytes });
         }
         let ticket = Ticket { pool: self, number: self.0.next_ticket.replace(self.0.next_ticket.get() + 1) };
         poll_fn(|cx| {
             let mut waiting = self.0.waiting.borrow_mut();
             let is_first = waiting.front().is_some_and(|(number, _)| *number == ticket.number);
-            if (is_first || waiting.is_empty()) && self.take(bytes) {
+            if (is_first || waiting.is_empty()) && self.try_acquire(bytes) {
                 return Poll::Ready(());
             }
             match waiting.iter_mut().find(|(number, _)| *number == ticket.number) {
@@ -79,7 +79,7 @@ impl Pool {
         Ok(Reservation { pool: self.clone(), bytes })
     }
 
-    fn take(&self, bytes: u64) -> bool {
+    fn try_acquire(&self, bytes: u64) -> bool {
         let used = self.0.used.get();
         if bytes > self.0.limit - used {
             return false;
@@ -130,7 +130,7 @@ impl Reservation {
         if bytes > self.limit() - self.bytes {
             return Err(Error::TooLarge { bytes_max: self.limit() });
         }
-        if !self.pool.take(bytes) {
+        if !self.pool.try_acquire(bytes) {
             return Err(Error::PoolFull { wanted: self.bytes + bytes, limit: self.pool.limit() });
         }
         self.bytes += bytes;
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_pool_lets_the_first_waiter_in_first() {
+    fn waiters_are_served_in_fifo_order() {
         block_on(async {
             let pool = Pool::new(100);
             let held = pool.try_reserve(80).unwrap();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_that_gives_up_does_not_block_the_others() {
+    fn cancelled_waiter_does_not_block_others() {
         block_on(async {
             let pool = Pool::new(10);
             let held = pool.try_reserve(5).unwrap();

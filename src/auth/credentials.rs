@@ -14,7 +14,7 @@ use super::password;
 use crate::cores::Cores;
 
 /// Maximum users in a cache. A full cache is cleared.
-const REMEMBERED_MAX: usize = 1024;
+const CACHED_USERS_MAX: usize = 1024;
 
 /// Maximum concurrent verifications per core. This is several seconds of work, after which clients stop
 /// waiting.
@@ -22,19 +22,19 @@ const CHECKS_MAX: u32 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Denied {
+pub enum AuthError {
     NoUser,
     /// Unknown user or wrong password. The two are deliberately not distinguished.
-    Wrong,
+    InvalidCredentials,
     /// Too many passwords are being checked.
     Busy,
 }
 
-impl std::fmt::Display for Denied {
+impl std::fmt::Display for AuthError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::NoUser => "username required",
-            Self::Wrong => "authorization failed",
+            Self::InvalidCredentials => "authorization failed",
             Self::Busy => "too many passwords are being checked",
         })
     }
@@ -44,22 +44,22 @@ impl std::fmt::Display for Denied {
 #[derive(Default)]
 pub struct Credentials {
     keys: [RandomState; 2],
-    right: RefCell<HashMap<String, Remembered>>,
+    accepted: RefCell<HashMap<String, CacheEntry>>,
     /// The last wrong password of each user.
-    wrong: RefCell<HashMap<String, Remembered>>,
-    checks: Cell<u32>,
+    rejected: RefCell<HashMap<String, CacheEntry>>,
+    checks_in_flight: Cell<u32>,
 }
 
 #[derive(PartialEq, Eq)]
-struct Remembered {
+struct CacheEntry {
     /// The stored hash at the time of verification. A password change invalidates the entry.
     hash: String,
     digest: [u64; 2],
 }
 
-struct Check<'a>(&'a Cell<u32>);
+struct InFlightGuard<'a>(&'a Cell<u32>);
 
-impl Drop for Check<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -67,48 +67,48 @@ impl Drop for Check<'_> {
 
 impl Credentials {
     /// Verifies the password and returns the user.
-    pub async fn check(&self, cores: &Cores, name: &str, password: String) -> Result<UserInfo, Denied> {
+    pub async fn check(&self, cores: &Cores, name: &str, password: String) -> Result<UserInfo, AuthError> {
         if name.is_empty() {
-            return Err(Denied::NoUser);
+            return Err(AuthError::NoUser);
         }
         let data = cores.view().current();
-        let user = data.user(name).ok_or(Denied::Wrong)?;
-        if let Some(is_right) = self.known(user, &password) {
-            return if is_right { Ok(user.clone()) } else { Err(Denied::Wrong) };
+        let user = data.user(name).ok_or(AuthError::InvalidCredentials)?;
+        if let Some(is_valid) = self.cached_result(user, &password) {
+            return if is_valid { Ok(user.clone()) } else { Err(AuthError::InvalidCredentials) };
         }
-        if self.checks.get() >= CHECKS_MAX {
-            return Err(Denied::Busy);
+        if self.checks_in_flight.get() >= CHECKS_MAX {
+            return Err(AuthError::Busy);
         }
-        self.checks.set(self.checks.get() + 1);
-        let _check = Check(&self.checks);
-        let (hash, tried) = (user.hash.clone(), password.clone());
-        let verified = cores.runtime().offload(move || password::verify(&tried, &hash)).await;
-        let is_right = verified.ok_or(Denied::Busy)?;
-        self.remember(user, &password, is_right);
-        if is_right { Ok(user.clone()) } else { Err(Denied::Wrong) }
+        self.checks_in_flight.set(self.checks_in_flight.get() + 1);
+        let _check = InFlightGuard(&self.checks_in_flight);
+        let (hash, candidate) = (user.hash.clone(), password.clone());
+        let verified = cores.runtime().offload(move || password::verify(&candidate, &hash)).await;
+        let is_valid = verified.ok_or(AuthError::Busy)?;
+        self.cache_result(user, &password, is_valid);
+        if is_valid { Ok(user.clone()) } else { Err(AuthError::InvalidCredentials) }
     }
 
-    fn remembered(&self, user: &UserInfo, password: &str) -> Remembered {
+    fn cache_entry(&self, user: &UserInfo, password: &str) -> CacheEntry {
         let digest = [self.keys[0].hash_one(password), self.keys[1].hash_one(password)];
-        Remembered { hash: user.hash.clone(), digest }
+        CacheEntry { hash: user.hash.clone(), digest }
     }
 
     /// Returns the cached verification result, if any.
-    fn known(&self, user: &UserInfo, password: &str) -> Option<bool> {
-        let given = self.remembered(user, password);
-        let is_in = |map: &RefCell<HashMap<String, Remembered>>| map.borrow().get(&user.name) == Some(&given);
-        if is_in(&self.right) {
+    fn cached_result(&self, user: &UserInfo, password: &str) -> Option<bool> {
+        let entry = self.cache_entry(user, password);
+        let is_in = |map: &RefCell<HashMap<String, CacheEntry>>| map.borrow().get(&user.name) == Some(&entry);
+        if is_in(&self.accepted) {
             return Some(true);
         }
-        is_in(&self.wrong).then_some(false)
+        is_in(&self.rejected).then_some(false)
     }
 
-    fn remember(&self, user: &UserInfo, password: &str, is_right: bool) {
-        let mut known = if is_right { self.right.borrow_mut() } else { self.wrong.borrow_mut() };
-        if known.len() >= REMEMBERED_MAX {
-            known.clear();
+    fn cache_result(&self, user: &UserInfo, password: &str, is_valid: bool) {
+        let mut cache = if is_valid { self.accepted.borrow_mut() } else { self.rejected.borrow_mut() };
+        if cache.len() >= CACHED_USERS_MAX {
+            cache.clear();
         }
-        known.insert(user.name.clone(), self.remembered(user, password));
+        cache.insert(user.name.clone(), self.cache_entry(user, password));
     }
 }
 
@@ -117,27 +117,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_remembered_ends_with_the_hash_it_was_checked_against() {
+    fn password_change_invalidates_cached_results() {
         let credentials = Credentials::default();
         let mut user =
             UserInfo { name: "u".into(), hash: "one".into(), admin: false, privileges: Vec::new() };
-        credentials.remember(&user, "secret", true);
-        credentials.remember(&user, "Secret", false);
-        assert_eq!(credentials.known(&user, "secret"), Some(true));
-        assert_eq!(credentials.known(&user, "Secret"), Some(false));
-        assert_eq!(credentials.known(&user, "other"), None);
+        credentials.cache_result(&user, "secret", true);
+        credentials.cache_result(&user, "Secret", false);
+        assert_eq!(credentials.cached_result(&user, "secret"), Some(true));
+        assert_eq!(credentials.cached_result(&user, "Secret"), Some(false));
+        assert_eq!(credentials.cached_result(&user, "other"), None);
         user.hash = "two".into();
-        assert_eq!(credentials.known(&user, "secret"), None);
+        assert_eq!(credentials.cached_result(&user, "secret"), None);
     }
 
     #[test]
-    fn users_beyond_the_bound_are_forgotten() {
+    fn full_cache_is_cleared() {
         let credentials = Credentials::default();
-        for at in 0..REMEMBERED_MAX + 1 {
+        for at in 0..CACHED_USERS_MAX + 1 {
             let user =
                 UserInfo { name: format!("u{at}"), hash: "h".into(), admin: false, privileges: vec![] };
-            credentials.remember(&user, "p", true);
+            credentials.cache_result(&user, "p", true);
         }
-        assert_eq!(credentials.right.borrow().len(), 1);
+        assert_eq!(credentials.accepted.borrow().len(), 1);
     }
 }

@@ -8,14 +8,14 @@ use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, Salt
 use argon2::{Algorithm, Argon2, Params, Version};
 
 /// Returns a hasher with the recommended parameters: 19 MiB, 2 passes, 1 lane.
-fn scheme() -> Argon2<'static> {
+fn hasher() -> Argon2<'static> {
     Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::default())
 }
 
 /// Hashes a password. `salt` must be random.
 pub fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
     let salt = SaltString::encode_b64(&salt).map_err(|error| error.to_string())?;
-    let hash = scheme().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
+    let hash = hasher().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
     Ok(hash.to_string())
 }
 
@@ -24,7 +24,7 @@ pub fn verify(password: &str, hash: &str) -> bool {
     if hash.starts_with("$2") {
         return bcrypt::verify(password, hash).unwrap_or(false);
     }
-    PasswordHash::new(hash).is_ok_and(|hash| scheme().verify_password(password.as_bytes(), &hash).is_ok())
+    PasswordHash::new(hash).is_ok_and(|hash| hasher().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
 #[cfg(test)]
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_of_an_influxdb_are_checked() {
+    fn influxdb_bcrypt_hashes_are_verified() {
         // influxd uses cost 10. The minimum cost keeps the test fast.
         let hash = bcrypt::hash_with_salt("secret", 4, [7; 16])
             .expect("hashes")
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_fits_its_password_only() {
+    fn hash_matches_only_its_password() {
         let hash = hash("secret", [7; 16]).expect("hashes");
         assert!(hash.starts_with("$argon2id$"));
         assert!(verify("secret", &hash));

@@ -5,7 +5,7 @@ use std::fmt;
 
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
-use tidemark_meta::{Data, Privilege, UserInfo};
+use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
 
 /// A privilege that a statement requires.
 enum Requirement<'a> {
@@ -15,16 +15,16 @@ enum Requirement<'a> {
 }
 
 /// Returns the privileges that a non-admin user needs to run the statement.
-fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
+fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
     use Statement::*;
     let on_database = |privilege| vec![Requirement::Database(privilege, resolved.database())];
-    let on_sources = |sources| match on_sources(sources) {
+    let on_sources = |sources| match source_requirements(sources) {
         all if all.is_empty() => on_database(Privilege::Read),
         all => all,
     };
     match resolved.statement() {
-        Select(select) => on_select(select),
-        Explain(explain) => on_select(&explain.select),
+        Select(select) => select_requirements(select),
+        Explain(explain) => select_requirements(&explain.select),
 
         CreateDatabase(_)
         | DropDatabase { .. }
@@ -61,7 +61,7 @@ fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | DropRetentionPolicy { .. }
         | DropContinuousQuery { .. } => on_database(Privilege::Write),
         CreateContinuousQuery(create) => {
-            on_database(Privilege::Read).into_iter().chain(on_select(&create.select)).collect()
+            on_database(Privilege::Read).into_iter().chain(select_requirements(&create.select)).collect()
         }
 
         // These list several databases. Execution omits those that the user has no access to.
@@ -80,24 +80,28 @@ fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
     }
 }
 
-fn on_measurement(privilege: Privilege, measurement: &Measurement) -> Requirement<'_> {
+fn measurement_requirement(privilege: Privilege, measurement: &Measurement) -> Requirement<'_> {
     Requirement::Database(privilege, measurement.database.as_deref().unwrap_or_default())
 }
 
-fn on_sources(sources: &[Source]) -> Vec<Requirement<'_>> {
+fn source_requirements(sources: &[Source]) -> Vec<Requirement<'_>> {
     let mut all = Vec::new();
     for source in sources {
         match source {
-            Source::Measurement(measurement) => all.push(on_measurement(Privilege::Read, measurement)),
-            Source::Subquery(inner) => all.extend(on_select(inner)),
+            Source::Measurement(measurement) => {
+                all.push(measurement_requirement(Privilege::Read, measurement))
+            }
+            Source::Subquery(inner) => all.extend(select_requirements(inner)),
         }
     }
     all
 }
 
-fn on_select(select: &SelectStatement) -> Vec<Requirement<'_>> {
-    let mut all = on_sources(&select.sources);
-    all.extend(select.target.iter().map(|target| on_measurement(Privilege::Write, &target.measurement)));
+fn select_requirements(select: &SelectStatement) -> Vec<Requirement<'_>> {
+    let mut all = source_requirements(&select.sources);
+    all.extend(
+        select.target.iter().map(|target| measurement_requirement(Privilege::Write, &target.measurement)),
+    );
     all
 }
 
@@ -115,7 +119,7 @@ impl fmt::Display for NotAuthorized {
 pub fn authorize(
     statements: &[ResolvedStatement],
     user: Option<&UserInfo>,
-    meta: &Data,
+    meta: &ClusterMeta,
 ) -> Result<(), NotAuthorized> {
     if !meta.has_admin() {
         return match statements.first().map(ResolvedStatement::statement) {
@@ -130,10 +134,12 @@ pub fn authorize(
         return Ok(());
     }
     for statement in statements {
-        for requirement in required(statement) {
+        for requirement in required_privileges(statement) {
             let missing = match requirement {
                 Requirement::Admin => "admin privilege".to_owned(),
-                Requirement::Database(privilege, name) if !name.is_empty() && user.may(privilege, name) => {
+                Requirement::Database(privilege, name)
+                    if !name.is_empty() && user.is_authorized(privilege, name) =>
+                {
                     continue;
                 }
                 Requirement::Database(privilege, name) => format!("{} on {name}", privilege.name()),
@@ -141,7 +147,7 @@ pub fn authorize(
             return Err(NotAuthorized(format!(
                 "{} not authorized to execute statement '{}', requires {missing}",
                 user.name,
-                statement.written()
+                statement.original()
             )));
         }
     }
@@ -160,7 +166,7 @@ mod tests {
     }
 
     fn check(text: &str, database: &str, user: Option<&UserInfo>, admin_exists: bool) -> String {
-        let mut meta = Data::default();
+        let mut meta = ClusterMeta::default();
         if admin_exists {
             meta.users.push(UserInfo {
                 name: "root".into(),
@@ -174,44 +180,44 @@ mod tests {
         let statements: Vec<_> = query.statements.into_iter().map(resolve).collect();
         match authorize(&statements, user, &meta) {
             Ok(()) => "ok".into(),
-            Err(refusal) => refusal.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 
     #[test]
-    fn every_statement_names_what_is_missing() {
+    fn error_names_the_missing_privilege() {
         let reader = user(&[("db", Privilege::Read)]);
         let writer = user(&[("db", Privilege::Write)]);
         let all = user(&[("db", Privilege::All)]);
-        let refused = |rest: &str| format!("u not authorized to execute statement {rest}");
+        let denied = |rest: &str| format!("u not authorized to execute statement {rest}");
         let cases = [
             ("SELECT a FROM m", &reader, "ok".into()),
             ("SELECT a FROM m", &all, "ok".into()),
-            ("SELECT a FROM m", &writer, refused("'SELECT a FROM m', requires READ on db")),
-            ("SELECT a FROM x.y.m", &reader, refused("'SELECT a FROM x.y.m', requires READ on x")),
+            ("SELECT a FROM m", &writer, denied("'SELECT a FROM m', requires READ on db")),
+            ("SELECT a FROM x.y.m", &reader, denied("'SELECT a FROM x.y.m', requires READ on x")),
             (
                 "SELECT a FROM (SELECT a FROM x..m)",
                 &all,
-                refused("'SELECT a FROM (SELECT a FROM x..m)', requires READ on x"),
+                denied("'SELECT a FROM (SELECT a FROM x..m)', requires READ on x"),
             ),
-            ("SELECT a INTO n FROM m", &reader, refused("'SELECT a INTO n FROM m', requires WRITE on db")),
+            ("SELECT a INTO n FROM m", &reader, denied("'SELECT a INTO n FROM m', requires WRITE on db")),
             ("SELECT a INTO n FROM m", &all, "ok".into()),
             ("SHOW DATABASES", &user(&[]), "ok".into()),
-            ("SHOW SERIES FROM x..m", &reader, refused("'SHOW SERIES FROM x..m', requires READ on x")),
-            ("SHOW SERIES ON x", &reader, refused("'SHOW SERIES ON x', requires READ on x")),
-            ("DELETE FROM m", &reader, refused("'DELETE FROM m', requires WRITE on db")),
+            ("SHOW SERIES FROM x..m", &reader, denied("'SHOW SERIES FROM x..m', requires READ on x")),
+            ("SHOW SERIES ON x", &reader, denied("'SHOW SERIES ON x', requires READ on x")),
+            ("DELETE FROM m", &reader, denied("'DELETE FROM m', requires WRITE on db")),
             ("DELETE FROM m", &writer, "ok".into()),
             ("SHOW REJECTS", &writer, "ok".into()),
-            ("SHOW REJECTS ON x", &writer, refused("'SHOW REJECTS ON x', requires WRITE on x")),
-            ("SHOW REJECTS", &reader, refused("'SHOW REJECTS', requires WRITE on db")),
+            ("SHOW REJECTS ON x", &writer, denied("'SHOW REJECTS ON x', requires WRITE on x")),
+            ("SHOW REJECTS", &reader, denied("'SHOW REJECTS', requires WRITE on db")),
             ("DROP RETENTION POLICY p ON db", &writer, "ok".into()),
-            ("DROP DATABASE db", &all, refused("'DROP DATABASE db', requires admin privilege")),
+            ("DROP DATABASE db", &all, denied("'DROP DATABASE db', requires admin privilege")),
             (
                 "CREATE USER a WITH PASSWORD 'x'",
                 &all,
-                refused("'CREATE USER a WITH PASSWORD [REDACTED]', requires admin privilege"),
+                denied("'CREATE USER a WITH PASSWORD [REDACTED]', requires admin privilege"),
             ),
-            ("SHOW SERIES; DROP SHARD 1", &all, refused("'DROP SHARD 1', requires admin privilege")),
+            ("SHOW SERIES; DROP SHARD 1", &all, denied("'DROP SHARD 1', requires admin privilege")),
         ];
         for (text, user, want) in cases {
             assert_eq!(check(text, "db", Some(user), true), want, "{text}");
@@ -219,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn without_an_administrator_only_one_may_be_made() {
+    fn first_statement_must_create_an_admin() {
         let create = "CREATE USER a WITH PASSWORD 'x' WITH ALL PRIVILEGES";
         assert_eq!(check(create, "", None, false), "ok");
-        let refusal = "create admin user first or disable authentication";
-        assert_eq!(check("CREATE USER a WITH PASSWORD 'x'", "", None, false), refusal);
-        assert_eq!(check("SHOW DATABASES", "", None, false), refusal);
+        let error = "create admin user first or disable authentication";
+        assert_eq!(check("CREATE USER a WITH PASSWORD 'x'", "", None, false), error);
+        assert_eq!(check("SHOW DATABASES", "", None, false), error);
         assert_eq!(check("SHOW DATABASES", "", None, true), "no user provided");
     }
 }

@@ -10,8 +10,8 @@ use tidemark::http::INFLUXDB_VERSION;
 use tidemark::server::{self, RunOptions};
 use tidemark::{BUILD_BRANCH, BUILD_COMMIT};
 use tidemark_cli::{errln, out, outln};
-use tidemark_config::{ConfigError, Effective, Secrets};
-use tidemark_runtime::allocator::keep_freed_memory;
+use tidemark_config::{ConfigError, EffectiveConfig, Secrets};
+use tidemark_runtime::allocator::retain_freed_memory;
 
 /// Freed on another core than it was made on: heaps of their own per thread keep that cheap.
 #[global_allocator]
@@ -101,8 +101,8 @@ fn main() -> ExitCode {
         "backup" => return tidemark_tools::backup(&arguments),
         "restore" => return tidemark_tools::restore(&arguments, found_config),
         "inspect" => return tidemark_tools::inspect(&arguments, found_config),
-        "move-in" => return tidemark_tools::move_in(&arguments, found_config),
-        "move-out" => return tidemark_tools::move_out(&arguments, found_config),
+        "move-in" => return tidemark_tools::import_influxdb(&arguments, found_config),
+        "move-out" => return tidemark_tools::export_influxdb(&arguments, found_config),
         "help" => {
             out!("{HELP}");
             Ok(())
@@ -127,7 +127,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         return Ok(());
     };
     end_on_panic();
-    keep_freed_memory();
+    retain_freed_memory();
     let text = |value: Option<PathBuf>| value.map(|value| value.to_string_lossy().into_owned());
     server::run(&RunOptions {
         config: flags.config.or_else(found_config),
@@ -157,9 +157,9 @@ fn config(arguments: &[String]) -> Result<(), String> {
     };
     let file = flags.config.or_else(found_config);
     let told = |error: ConfigError| error.to_string();
-    let effective = Effective::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(told)?;
-    server::examine(&effective.config().map_err(told)?)?;
-    let idle = effective.without_effect();
+    let effective = EffectiveConfig::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(told)?;
+    server::validate_config(&effective.config().map_err(told)?)?;
+    let idle = effective.ignored_keys();
     if !idle.is_empty() {
         errln!("set, but without effect here: {}", idle.join(", "));
     }

@@ -36,15 +36,15 @@ pub(crate) struct Buffer {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// Batches that have not been sent. New points are appended to the last one.
-    waiting: VecDeque<Batch>,
+    queue: VecDeque<Batch>,
     /// The total size of the batches that are queued or in flight.
     pending_bytes: usize,
     failures: Failures,
     /// Running totals of points accepted and points completed (stored or failed).
     accepted: u64,
-    settled: u64,
+    completed: u64,
     /// The first this many accepted points are sent without waiting for their batch to fill.
-    hurried: u64,
+    flush_up_to: u64,
     /// The flushes in progress, by waiter id.
     flushes: BTreeMap<u64, Deadline>,
     is_closing: bool,
@@ -58,7 +58,7 @@ struct Batch {
     lines: String,
     /// The offset at which each point ends. Newlines do not show this, because strings may contain them.
     ends: Vec<usize>,
-    begun: Instant,
+    created_at: Instant,
 }
 
 impl Batch {
@@ -73,7 +73,7 @@ impl Batch {
         let ends = self.ends.drain(half..).map(|end| end - offset).collect();
         let lines = self.lines.split_off(offset);
         self.lines.shrink_to_fit();
-        Self { lines, ends, begun: self.begun }
+        Self { lines, ends, created_at: self.created_at }
     }
 }
 
@@ -116,11 +116,11 @@ pub(crate) struct Flush<'b> {
 
 impl Flush<'_> {
     pub fn is_done(&self, state: &State) -> bool {
-        state.settled >= self.points
+        state.completed >= self.points
     }
 
     /// Returns the result of the flush, or `None` if some of its points have not completed.
-    pub fn try_end(&self, state: &mut State) -> Option<Result<(), Unwritten>> {
+    pub fn try_finish(&self, state: &mut State) -> Option<Result<(), Unwritten>> {
         self.is_done(state).then(|| state.failures.take())
     }
 }
@@ -177,20 +177,24 @@ impl Buffer {
 
     /// Appends a line to the last batch. Returns `None` if the buffer is full and the caller must wait.
     pub fn try_accept(&self, state: &mut State, line: &str) -> Option<Result<(), Error>> {
-        let kept = state.pending_bytes + state.failures.retryable_bytes();
+        let used_bytes = state.pending_bytes + state.failures.retryable_bytes();
         // An empty buffer accepts any line, even one that exceeds the limit.
-        if kept > 0 && kept + line.len() > self.options.buffer_bytes {
+        if used_bytes > 0 && used_bytes + line.len() > self.options.buffer_bytes {
             if state.pending_bytes == 0 {
                 return Some(Err(Error::BufferFull));
             }
-            state.hurried = state.accepted;
+            state.flush_up_to = state.accepted;
             self.changed.notify_all();
             return None;
         }
-        if state.waiting.back().is_none_or(|batch| self.is_full(batch)) {
-            state.waiting.push_back(Batch { lines: String::new(), ends: Vec::new(), begun: Instant::now() });
+        if state.queue.back().is_none_or(|batch| self.is_full(batch)) {
+            state.queue.push_back(Batch {
+                lines: String::new(),
+                ends: Vec::new(),
+                created_at: Instant::now(),
+            });
         }
-        let batch = state.waiting.back_mut().expect("BUG: the queue cannot be empty here");
+        let batch = state.queue.back_mut().expect("BUG: the queue cannot be empty here");
         batch.lines.push_str(line);
         batch.ends.push(batch.lines.len());
         // Wake the sender when a batch starts its interval or becomes full.
@@ -208,7 +212,7 @@ impl Buffer {
         if let Some(until) = Instant::now().checked_add(self.client.retry_time()) {
             state.flushes.insert(waiter.id, Deadline { points, until });
         }
-        state.hurried = points;
+        state.flush_up_to = points;
         self.changed.notify_all();
         Flush { points, _waiter: waiter }
     }
@@ -225,13 +229,13 @@ impl Buffer {
         while let Some((batch, retry_for)) = self.next_batch() {
             // If the server is down and a flush's deadline has passed, fail the remaining batches without
             // sending them. Otherwise the flush would wait for one timeout per batch.
-            let is_over = retry_for.is_zero() && !self.client.retry_time().is_zero();
-            if !is_over || !last.as_ref().is_err_and(Error::is_retryable) {
+            let is_past_deadline = retry_for.is_zero() && !self.client.retry_time().is_zero();
+            if !is_past_deadline || !last.as_ref().is_err_and(Error::is_retryable) {
                 last = self.client.write_lines_for(&batch.lines, retry_for);
             }
             match &last {
                 Err(error) if error.is_too_large() && batch.points() > 1 => self.split(batch),
-                written => self.settle(batch, written.clone(), on_error.as_mut()),
+                written => self.complete_batch(batch, written.clone(), on_error.as_mut()),
             }
         }
     }
@@ -241,25 +245,25 @@ impl Buffer {
     fn next_batch(&self) -> Option<(Batch, Duration)> {
         let mut state = self.state();
         loop {
-            let Some(batch) = state.waiting.front() else {
+            let Some(batch) = state.queue.front() else {
                 if state.is_closing {
                     return None;
                 }
                 state = self.wait(state);
                 continue;
             };
-            let age = batch.begun.elapsed();
-            let is_hurried = state.settled < state.hurried || state.is_closing;
-            if is_hurried || self.is_full(batch) || age >= self.options.interval {
+            let age = batch.created_at.elapsed();
+            let is_urgent = state.completed < state.flush_up_to || state.is_closing;
+            if is_urgent || self.is_full(batch) || age >= self.options.interval {
                 break;
             }
             let rest = self.options.interval - age;
             state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
         }
-        let flushes = state.flushes.values().filter(|flush| state.settled < flush.points);
+        let flushes = state.flushes.values().filter(|flush| state.completed < flush.points);
         let time_left = flushes.map(|flush| flush.until.saturating_duration_since(Instant::now()));
         let retry_for = time_left.fold(self.client.retry_time(), Duration::min);
-        state.waiting.pop_front().map(|batch| (batch, retry_for))
+        state.queue.pop_front().map(|batch| (batch, retry_for))
     }
 
     /// Puts a batch that is too large for the server back at the front of the queue, in two halves.
@@ -268,13 +272,13 @@ impl Buffer {
         let second = batch.split_off_half();
         let mut state = self.state();
         // The halves are not full, but must not wait for more points.
-        state.hurried = state.hurried.max(state.settled + points);
-        state.waiting.push_front(second);
-        state.waiting.push_front(batch);
+        state.flush_up_to = state.flush_up_to.max(state.completed + points);
+        state.queue.push_front(second);
+        state.queue.push_front(batch);
     }
 
     /// Records the outcome of a batch. The callback runs first, so that it has returned when a flush ends.
-    fn settle(&self, batch: Batch, written: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
+    fn complete_batch(&self, batch: Batch, written: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
         let (bytes, points) = (batch.lines.len(), batch.points());
         let failed = written.err().map(|error| UnwrittenBatch { lines: batch.lines, points, error });
         // A panic must not end this thread, or every later flush would wait forever.
@@ -284,11 +288,11 @@ impl Buffer {
 
         let mut state = self.state();
         state.pending_bytes -= bytes;
-        state.settled += points as u64;
+        state.completed += points as u64;
         let mut warning = None;
         match failed {
             Some(batch) if is_reported => state.failures.count(batch),
-            Some(batch) => warning = state.failures.keep(batch, self.options.buffer_bytes),
+            Some(batch) => warning = state.failures.retain(batch, self.options.buffer_bytes),
             None => {}
         }
         let tasks = std::mem::take(&mut state.tasks);
@@ -321,10 +325,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_flushes_waits_once_for_a_server_that_is_away() {
+    fn flush_times_out_once_when_server_is_down() {
         // This listener queues connections but never responds.
-        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = Client::new(&silent.local_addr().unwrap().to_string());
+        let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Client::new(&unresponsive.local_addr().unwrap().to_string());
         let client = client.timeout(Duration::from_millis(100)).retry_for(Duration::from_nanos(1));
         let buffer = Buffer::new(client, WriterOptions { points: 1, ..WriterOptions::default() });
         for _ in 0..3 {
@@ -333,13 +337,13 @@ mod tests {
         let flush = buffer.begin_flush();
         buffer.close();
         buffer.send_batches(None);
-        assert_eq!(buffer.wait_until(|state| flush.try_end(state)).unwrap_err().points(), 3);
-        silent.set_nonblocking(true).unwrap();
-        assert_eq!(std::iter::from_fn(|| silent.accept().ok()).count(), 1);
+        assert_eq!(buffer.wait_until(|state| flush.try_finish(state)).unwrap_err().points(), 3);
+        unresponsive.set_nonblocking(true).unwrap();
+        assert_eq!(std::iter::from_fn(|| unresponsive.accept().ok()).count(), 1);
     }
 
     #[test]
-    fn a_cancelled_flush_does_not_shorten_retries() {
+    fn cancelled_flush_does_not_shorten_retries() {
         let retry_for = Duration::from_secs(60);
         let buffer = Buffer::new(Client::new("127.0.0.1").retry_for(retry_for), WriterOptions::default());
         buffer.wait_until(|state| buffer.try_accept(state, "m v=1\n")).unwrap();

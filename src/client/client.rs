@@ -12,15 +12,15 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_p
 use ureq::unversioned::resolver::DefaultResolver;
 
 use crate::asynchronous::Connections;
-use crate::request::{Target, refusal};
+use crate::request::{Target, parse_error_response};
 use crate::retries::Retries;
 use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point, transport};
 
 /// The timeout for establishing a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of bytes read from the body of an error response.
-const REFUSAL_BYTES_MAX: u64 = 1 << 20;
+const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
 
 /// Locations of the system CA bundle on common Linux distributions.
 const CERTIFICATE_FILES: [&str; 3] =
@@ -206,13 +206,13 @@ impl Client {
         let mut retries = Retries::new(retry_for);
         loop {
             let Err(error) = self.send(&request, Some(self.timeout)) else { return Ok(()) };
-            let Some(wait) = retries.after(&error) else { return Err(error) };
+            let Some(wait) = retries.next_delay(&error) else { return Err(error) };
             thread::sleep(wait);
         }
     }
 
     /// Sends a query. The timeout covers the response headers but not the body, which may stream for longer.
-    pub(crate) fn ask(&self, request: &Request<Vec<u8>>) -> Result<Response<ureq::Body>, Error> {
+    pub(crate) fn send_query(&self, request: &Request<Vec<u8>>) -> Result<Response<ureq::Body>, Error> {
         self.send(request, None)
     }
 
@@ -220,24 +220,26 @@ impl Client {
     fn send(
         &self,
         request: &Request<Vec<u8>>,
-        whole: Option<Duration>,
+        total_timeout: Option<Duration>,
     ) -> Result<Response<ureq::Body>, Error> {
-        let mut sent = Request::builder().method(request.method()).uri(request.uri());
-        if let Some(headers) = sent.headers_mut() {
+        let mut outgoing = Request::builder().method(request.method()).uri(request.uri());
+        if let Some(headers) = outgoing.headers_mut() {
             headers.clone_from(request.headers());
         }
-        let sent = sent.body(request.body().as_slice()).map_err(|error| Error::Invalid(error.to_string()))?;
-        let sent = self.agent.configure_request(sent);
-        let sent = sent.timeout_global(whole).timeout_recv_response(Some(self.timeout)).build();
-        let response = self.agent.run(sent)?;
+        let outgoing =
+            outgoing.body(request.body().as_slice()).map_err(|error| Error::Invalid(error.to_string()))?;
+        let outgoing = self.agent.configure_request(outgoing);
+        let outgoing =
+            outgoing.timeout_global(total_timeout).timeout_recv_response(Some(self.timeout)).build();
+        let response = self.agent.run(outgoing)?;
         if response.status().is_success() {
             return Ok(response);
         }
         let (head, body) = response.into_parts();
         let mut text = Vec::new();
         // If the body cannot be read, the status alone is enough to classify the error.
-        let _ = body.into_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
-        Err(refusal(head.status.as_u16(), &head.headers, &text))
+        let _ = body.into_reader().take(ERROR_BODY_BYTES_MAX).read_to_end(&mut text);
+        Err(parse_error_response(head.status.as_u16(), &head.headers, &text))
     }
 }
 
@@ -260,7 +262,7 @@ fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
-        .timeout_connect(Some(CONNECT_MAX))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
         .user_agent(concat!("tidemark-client/", env!("CARGO_PKG_VERSION")))
         .tls_config(tls)
         .build();

@@ -51,7 +51,7 @@ impl Error {
     }
 
     /// Classifies an error response. `text` is the server's error message.
-    pub(crate) fn refusal(status: u16, retry_after: Option<Duration>, text: String) -> Self {
+    pub(crate) fn from_response(status: u16, retry_after: Option<Duration>, text: String) -> Self {
         let message = match text.is_empty() {
             true => format!("the server responded with status {status}"),
             false => text,

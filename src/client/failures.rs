@@ -42,7 +42,7 @@ impl Failures {
 
     /// Records a batch that the application has not seen. Returns a warning for the first batch since the
     /// last flush whose lines are discarded.
-    pub fn keep(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
+    pub fn retain(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
         if batch.error.is_retryable() {
             self.retryable_bytes += batch.lines.len();
         } else if self.rejected_bytes < buffer_bytes.max(REJECTED_BYTES_MIN) {
@@ -108,7 +108,7 @@ mod tests {
         let batch =
             UnwrittenBatch { lines: "m v=1\n".repeat(100_000), points: 100_000, error: error.clone() };
         let mut failures = Failures::default();
-        let warnings = (0..10).filter_map(|_| failures.keep(batch.clone(), 0)).count();
+        let warnings = (0..10).filter_map(|_| failures.retain(batch.clone(), 0)).count();
         assert_eq!((warnings, failures.retryable_bytes()), (1, 0));
 
         let unwritten = failures.take().unwrap_err();
@@ -117,7 +117,7 @@ mod tests {
         assert!(unwritten.batches == [batch.clone(), batch.clone(), summary]);
         assert_eq!(unwritten.points(), 10);
 
-        failures.keep(batch.clone(), 0);
+        failures.retain(batch.clone(), 0);
         assert!(failures.take() == Err(Unwritten { batches: vec![batch] }), "a flush resets the limit");
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn put(
 fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Precision) -> Result<(), Error> {
     let measurement = point.measurement.as_str();
     if measurement.starts_with(['#', '\t', '\0']) {
-        return Err(cannot_say("measurement", measurement, "starts with a comment marker, tab or NUL"));
+        return Err(encoding_error("measurement", measurement, "starts with a comment marker, tab or NUL"));
     }
     put_name(out, "measurement", measurement, &DELIMITERS[..2])?;
     for (nth, (key, value)) in point.tags.iter().enumerate() {
@@ -75,7 +75,7 @@ fn check_key<'k>(kind: &str, key: &str, mut earlier: impl Iterator<Item = &'k St
     }
 }
 
-fn cannot_say(kind: &str, name: &str, why: &str) -> Error {
+fn encoding_error(kind: &str, name: &str, why: &str) -> Error {
     Error::Invalid(format!("cannot encode {kind} {name:?} as line protocol: it {why}"))
 }
 
@@ -83,21 +83,21 @@ fn put_name(out: &mut String, kind: &str, name: &str, delimiters: &[char]) -> Re
     if name.is_empty() {
         return Err(Error::Invalid(format!("a {kind} is empty")));
     }
-    let mut letters = name.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
-            '\n' | '\r' => return Err(cannot_say(kind, name, "has a line break")),
-            '\\' if letters.peek().is_none_or(|next| DELIMITERS.contains(next) || *next == '"') => {
-                return Err(cannot_say(
+    let mut chars = name.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match ch {
+            '\n' | '\r' => return Err(encoding_error(kind, name, "has a line break")),
+            '\\' if chars.peek().is_none_or(|next| DELIMITERS.contains(next) || *next == '"') => {
+                return Err(encoding_error(
                     kind,
                     name,
                     "has a backslash at the end or before a comma, equals sign, double quote or space",
                 ));
             }
-            letter if delimiters.contains(&letter) => out.push('\\'),
+            ch if delimiters.contains(&ch) => out.push('\\'),
             _ => {}
         }
-        out.push(letter);
+        out.push(ch);
     }
     Ok(())
 }
@@ -119,11 +119,11 @@ fn put_value(out: &mut String, key: &str, value: &Value) -> Result<(), Error> {
         Value::Float(number) => write!(out, "{number:?}"),
         Value::String(text) => {
             out.push('"');
-            for letter in text.chars() {
-                if matches!(letter, '"' | '\\') {
+            for ch in text.chars() {
+                if matches!(ch, '"' | '\\') {
                     out.push('\\');
                 }
-                out.push(letter);
+                out.push(ch);
             }
             out.push('"');
             Ok(())
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn points_are_written_as_the_protocol_has_them() {
+    fn points_are_encoded_as_line_protocol() {
         let check = |point: Point, want: &str| assert_eq!(point.to_line().unwrap(), want);
         check(Point::new("m").field("v", 1.0), "m v=1.0");
         check(Point::new("a b,c=d").field("v", 1), r"a\ b\,c=d v=1i");
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_protocol_cannot_say_is_an_error() {
+    fn unencodable_points_are_rejected() {
         let check = |point: Point, want: &str| {
             let error = point.to_line().unwrap_err().to_string();
             assert!(error.contains(want), "{error}");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_cut_to_the_precision() {
+    fn timestamp_is_rounded_down_to_the_precision() {
         let mut out = String::new();
         put(&mut out, &Point::new("m").field("v", 1), Some(-1), Precision::Second).unwrap();
         assert_eq!(out, "m v=1i -1");

@@ -65,10 +65,10 @@ impl Query {
     pub fn series(self) -> Result<SeriesParts, Error> {
         let parameters = parameters_json(&self.parameters)?;
         let response =
-            self.client.ask(&self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
+            self.client.send_query(&self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
         let reader: Box<dyn Read + Send> = Box::new(response.into_body().into_reader());
         let documents = serde_json::Deserializer::from_reader(BufReader::new(reader)).into_iter();
-        Ok(SeriesParts { documents, ready: Vec::new().into_iter(), more_follows: true, is_over: false })
+        Ok(SeriesParts { documents, ready: Vec::new().into_iter(), more_follows: true, is_done: false })
     }
 
     /// Deprecated alias of [`execute`](Self::execute).
@@ -132,13 +132,13 @@ pub struct Series {
 #[derive(Deserialize)]
 struct Document {
     #[serde(default)]
-    results: Vec<Answered>,
+    results: Vec<StatementResult>,
     error: Option<String>,
 }
 
 /// The result of one statement, or one chunk of it.
 #[derive(Deserialize)]
-struct Answered {
+struct StatementResult {
     #[serde(default)]
     series: Vec<Series>,
     error: Option<String>,
@@ -156,7 +156,7 @@ pub struct SeriesParts {
     ready: vec::IntoIter<Series>,
     /// Whether another document is expected.
     more_follows: bool,
-    is_over: bool,
+    is_done: bool,
 }
 
 impl SeriesParts {
@@ -173,16 +173,16 @@ impl SeriesParts {
             }
             None => return None,
         };
-        let mut refusal = document.error;
+        let mut first_error = document.error;
         let mut ready = Vec::new();
         self.more_follows = false;
-        for answered in document.results {
-            refusal = refusal.or(answered.error);
-            self.more_follows = answered.partial;
-            ready.extend(answered.series);
+        for result in document.results {
+            first_error = first_error.or(result.error);
+            self.more_follows = result.partial;
+            ready.extend(result.series);
         }
         self.ready = ready.into_iter();
-        Some(match refusal {
+        Some(match first_error {
             // The HTTP request succeeded, but the statement failed.
             Some(message) => Err(Error::Refused { status: 200, message }),
             None => Ok(()),
@@ -194,17 +194,17 @@ impl Iterator for SeriesParts {
     type Item = Result<Series, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.is_over {
+        while !self.is_done {
             if let Some(series) = self.ready.next() {
                 return Some(Ok(series));
             }
             match self.read() {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
-                    self.is_over = true;
+                    self.is_done = true;
                     return Some(Err(error));
                 }
-                None => self.is_over = true,
+                None => self.is_done = true,
             }
         }
         None

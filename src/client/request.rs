@@ -123,7 +123,7 @@ impl Target {
     /// may be too long for a URL.
     pub fn query(&self, text: &str, parameters: &str, chunk_rows: usize) -> Result<Request<Vec<u8>>, Error> {
         let chunk_rows = chunk_rows.to_string();
-        let address = [
+        let url_parameters = [
             ("db", self.database.as_str()),
             ("rp", &self.retention_policy),
             ("epoch", "ns"),
@@ -131,14 +131,14 @@ impl Target {
             ("chunk_size", &chunk_rows),
         ];
         let request = self
-            .begin("POST", "query", &address)
+            .begin("POST", "query", &url_parameters)
             .header("Content-Type", "application/x-www-form-urlencoded")
             .header("Accept", "application/json");
-        finish(request, encoded(&[("q", text), ("params", parameters)]).into_bytes())
+        finish(request, encode_parameters(&[("q", text), ("params", parameters)]).into_bytes())
     }
 
     fn begin(&self, method: &str, path: &str, parameters: &[(&str, &str)]) -> Builder {
-        let url = format!("{}/{path}?{}", self.url, encoded(parameters));
+        let url = format!("{}/{path}?{}", self.url, encode_parameters(parameters));
         let request = Request::builder().method(method).uri(url);
         match &self.authorization {
             Some(authorization) => request.header("Authorization", authorization),
@@ -152,9 +152,10 @@ fn finish(request: Builder, body: Vec<u8>) -> Result<Request<Vec<u8>>, Error> {
 }
 
 /// URL-encodes the parameters, omitting those with empty values.
-fn encoded(parameters: &[(&str, &str)]) -> String {
-    let given = parameters.iter().filter(|(_, value)| !value.is_empty());
-    let pairs = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
+fn encode_parameters(parameters: &[(&str, &str)]) -> String {
+    let non_empty = parameters.iter().filter(|(_, value)| !value.is_empty());
+    let pairs =
+        non_empty.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
     pairs.collect::<Vec<_>>().join("&")
 }
 
@@ -164,15 +165,15 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Converts an error response to an [`Error`].
-pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Error {
+pub(crate) fn parse_error_response(status: u16, headers: &HeaderMap, body: &[u8]) -> Error {
     #[derive(serde::Deserialize)]
-    struct Refusal {
+    struct ErrorBody {
         error: String,
     }
     let text = match serde_json::from_slice(body) {
-        Ok(Refusal { error }) => error,
+        Ok(ErrorBody { error }) => error,
         Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
     };
     let seconds = headers.get("Retry-After").and_then(|value| value.to_str().ok()?.parse().ok());
-    Error::refusal(status, seconds.map(Duration::from_secs), text)
+    Error::from_response(status, seconds.map(Duration::from_secs), text)
 }

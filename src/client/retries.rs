@@ -10,26 +10,26 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The retry state of one request.
 pub(crate) struct Retries {
-    begun: Instant,
+    started_at: Instant,
     limit: Duration,
     wait: Duration,
 }
 
 impl Retries {
     pub fn new(limit: Duration) -> Self {
-        Self { begun: Instant::now(), limit, wait: FIRST_WAIT }
+        Self { started_at: Instant::now(), limit, wait: FIRST_WAIT }
     }
 
     /// Returns the delay before the next attempt, or `None` if the request should not be retried.
-    pub fn after(&mut self, error: &Error) -> Option<Duration> {
+    pub fn next_delay(&mut self, error: &Error) -> Option<Duration> {
         let Error::Unavailable { retry_after, .. } = error else { return None };
         // Wait a random 50% to 100% of the backoff, so that clients that failed together do not retry
         // together.
-        let part = RandomState::new().hash_one(0) as u32;
-        let wait = self.wait / 2 + (self.wait / 2).mul_f64(f64::from(part) / f64::from(u32::MAX));
+        let jitter = RandomState::new().hash_one(0) as u32;
+        let wait = self.wait / 2 + (self.wait / 2).mul_f64(f64::from(jitter) / f64::from(u32::MAX));
         self.wait = (self.wait * 2).min(WAIT_MAX);
         let wait = wait.max(retry_after.unwrap_or_default());
-        let is_in_time = self.begun.elapsed().checked_add(wait).is_some_and(|then| then <= self.limit);
+        let is_in_time = self.started_at.elapsed().checked_add(wait).is_some_and(|then| then <= self.limit);
         is_in_time.then_some(wait)
     }
 }
@@ -43,21 +43,21 @@ mod tests {
     }
 
     #[test]
-    fn waits_grow_up_to_a_limit() {
+    fn backoff_grows_up_to_a_limit() {
         let mut retries = Retries::new(Duration::from_secs(3600));
-        let waits: Vec<_> = (0..12).filter_map(|_| retries.after(&unavailable(None))).collect();
+        let waits: Vec<_> = (0..12).filter_map(|_| retries.next_delay(&unavailable(None))).collect();
         assert!((FIRST_WAIT / 2..=FIRST_WAIT).contains(&waits[0]), "{waits:?}");
         assert!((WAIT_MAX / 2..=WAIT_MAX).contains(&waits[11]), "{waits:?}");
     }
 
     #[test]
-    fn the_server_says_when_and_the_limit_holds() {
+    fn retry_after_is_honored_within_the_time_limit() {
         let mut retries = Retries::new(Duration::from_secs(60));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        assert_eq!(retries.after(&unavailable(seconds(30))), seconds(30));
-        assert_eq!(retries.after(&unavailable(seconds(61))), None);
-        assert_eq!(retries.after(&unavailable(seconds(u64::MAX))), None);
-        assert_eq!(retries.after(&Error::Refused { status: 400, message: String::new() }), None);
-        assert_eq!(Retries::new(Duration::ZERO).after(&unavailable(None)), None);
+        assert_eq!(retries.next_delay(&unavailable(seconds(30))), seconds(30));
+        assert_eq!(retries.next_delay(&unavailable(seconds(61))), None);
+        assert_eq!(retries.next_delay(&unavailable(seconds(u64::MAX))), None);
+        assert_eq!(retries.next_delay(&Error::Refused { status: 400, message: String::new() }), None);
+        assert_eq!(Retries::new(Duration::ZERO).next_delay(&unavailable(None)), None);
     }
 }

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_and_tags_fill_a_type_by_name() {
+    fn columns_and_tags_map_to_fields_by_name() {
         let row = |mean| vec![Value::Integer(7), mean, Value::from("indoor")];
         let air = |mean| Air { time: 7, city: "Oslo".into(), mean, kind: Kind::Indoor };
         assert_eq!(read::<Air>(&series(), row(Value::Integer(20))), Ok(air(Some(20.0))));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misfit_names_its_column() {
+    fn type_mismatch_error_names_the_column() {
         let row = vec![Value::Integer(7), Value::from("warm"), Value::from("indoor")];
         let error = read::<Air>(&series(), row).unwrap_err().to_string();
         assert!(error.contains("column \"mean\"") && error.contains("warm"), "{error}");

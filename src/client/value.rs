@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_keep_what_they_are() {
+    fn numbers_keep_their_type_and_value() {
         for (json, want) in [
             ("20", Value::Integer(20)),
             ("-9223372036854775808", Value::Integer(i64::MIN)),

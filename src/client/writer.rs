@@ -42,7 +42,7 @@ impl Default for WriterOptions {
 #[derive(Debug)]
 pub struct Writer {
     buffer: Arc<Buffer>,
-    sending: Option<JoinHandle<()>>,
+    sender_thread: Option<JoinHandle<()>>,
 }
 
 impl Writer {
@@ -76,8 +76,8 @@ impl Writer {
     }
 
     fn start(client: Client, options: WriterOptions, on_error: Option<ErrorCallback>) -> Self {
-        let (buffer, sending) = Buffer::start(client, options, on_error);
-        Self { buffer, sending: Some(sending) }
+        let (buffer, sender_thread) = Buffer::start(client, options, on_error);
+        Self { buffer, sender_thread: Some(sender_thread) }
     }
 
     /// Buffers a point, blocking while the buffer is full.
@@ -94,7 +94,7 @@ impl Writer {
     /// The error covers every batch that failed since the last call.
     pub fn flush(&self) -> Result<(), Unwritten> {
         let flush = self.buffer.begin_flush();
-        self.buffer.wait_until(|state| flush.try_end(state))
+        self.buffer.wait_until(|state| flush.try_finish(state))
     }
 
     /// Flushes the writer and shuts it down. See [`flush`](Self::flush).
@@ -109,8 +109,8 @@ impl Drop for Writer {
         let flush = self.buffer.begin_flush();
         self.buffer.wait_until(|state| flush.is_done(state).then_some(()));
         self.buffer.close();
-        if let Some(sending) = self.sending.take() {
-            let _ = sending.join();
+        if let Some(sender_thread) = self.sender_thread.take() {
+            let _ = sender_thread.join();
         }
     }
 }

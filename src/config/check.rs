@@ -10,9 +10,9 @@ const SHARED_SECRET_BYTES_MIN: usize = 32;
 struct Problems(Vec<String>);
 
 impl Problems {
-    fn must(&mut self, holds: bool, otherwise: &str) {
-        if !holds {
-            self.0.push(otherwise.to_owned());
+    fn require(&mut self, condition: bool, message: &str) {
+        if !condition {
+            self.0.push(message.to_owned());
         }
     }
 }
@@ -32,12 +32,12 @@ impl Config {
     }
 
     fn check_store(&self, problems: &mut Problems) {
-        problems.must(!self.meta.dir.as_os_str().is_empty(), "Meta.Dir must be specified");
-        problems.must(!self.data.dir.as_os_str().is_empty(), "Data.Dir must be specified");
-        problems.must(self.data.engine == "tsm1", &format!("unrecognized engine {}", self.data.engine));
+        problems.require(!self.meta.dir.as_os_str().is_empty(), "Meta.Dir must be specified");
+        problems.require(!self.data.dir.as_os_str().is_empty(), "Data.Dir must be specified");
+        problems.require(self.data.engine == "tsm1", &format!("unrecognized engine {}", self.data.engine));
         let index = self.data.index_version.as_str();
-        problems.must(matches!(index, "inmem" | "tsi1"), &format!("unrecognized index {index}"));
-        problems.must(
+        problems.require(matches!(index, "inmem" | "tsi1"), &format!("unrecognized index {index}"));
+        problems.require(
             matches!(self.engine.cold_codec.as_str(), "none" | "pco"),
             "engine.cold-codec must be \"none\" or \"pco\"",
         );
@@ -56,45 +56,45 @@ impl Config {
             (self.subscriber.enabled, self.subscriber.http_timeout, "subscriber.http-timeout"),
         ];
         for (is_on, interval, key) in intervals {
-            problems.must(!is_on || !interval.is_zero(), &format!("{key} must be positive"));
+            problems.require(!is_on || !interval.is_zero(), &format!("{key} must be positive"));
         }
         let has_database = !monitor.store_enabled || !monitor.store_database.is_empty();
-        problems.must(has_database, "monitor.store-database must not be empty");
+        problems.require(has_database, "monitor.store-database must not be empty");
     }
 
     fn check_http(&self, problems: &mut Problems) {
         // An empty secret disables bearer tokens. A short one could be brute-forced from any token.
-        problems.must(
+        problems.require(
             matches!(self.http.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "http.shared-secret must have at least 32 bytes, or tokens can be forged",
         );
         for filter in &self.http.access_log_status_filters {
-            problems.must(filter.len() == 3, "status filter must be exactly 3 characters long");
+            problems.require(filter.len() == 3, "status filter must be exactly 3 characters long");
         }
         let mode = u32::from_str_radix(self.http.unix_socket_permissions.trim_start_matches("0o"), 8);
-        problems.must(
+        problems.require(
             mode.is_ok_and(|mode| mode <= 0o777),
             "http.unix-socket-permissions must be an octal mode such as 0777",
         );
     }
 
     fn check_logging(&self, problems: &mut Problems) {
-        problems.must(
+        problems.require(
             matches!(self.logging.format.as_str(), "auto" | "console" | "logfmt" | "json"),
             "logging.format must be auto, console, logfmt or json",
         );
-        problems.must(
+        problems.require(
             matches!(self.logging.level.to_ascii_lowercase().as_str(), "error" | "warn" | "info" | "debug"),
             "logging.level must be error, warn, info or debug",
         );
     }
 
     fn check_nodes(&self, problems: &mut Problems) {
-        problems.must(
+        problems.require(
             matches!(self.nodes.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "nodes.shared-secret must have at least 32 bytes, or it can be guessed",
         );
-        problems.must(
+        problems.require(
             self.nodes.certificate.as_os_str().is_empty() == self.nodes.ca.as_os_str().is_empty(),
             "nodes.certificate and nodes.ca must be set together, because nodes authenticate each other",
         );

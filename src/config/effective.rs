@@ -4,7 +4,7 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::layers::{lay_over, names_set};
+use super::layers::{merge, non_default_keys};
 use super::secrets::{REDACTED, Secrets, is_secret};
 use super::{Config, ConfigError, Result, environment, layers, text};
 
@@ -22,11 +22,11 @@ bind-address = "127.0.0.1:8086"
 pub const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 
 /// Keys and sections in `defaults.toml` that are accepted but ignored.
-const WITHOUT_EFFECT: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
+const IGNORED_KEYS: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
 
 /// Legacy security settings that are not implemented, as (section, key, feature). Enabling one prevents
 /// startup.
-const PROTECTIONS: [(&str, &str, &str); 6] = [
+const UNSUPPORTED_SECURITY_KEYS: [(&str, &str, &str); 6] = [
     ("meta", "ldap-allowed", "LDAP authentication"),
     ("meta", "ensure-fips", "FIPS 140"),
     ("meta", "meta-tls-enabled", "TLS between nodes (use [nodes] certificate instead)"),
@@ -35,75 +35,75 @@ const PROTECTIONS: [(&str, &str, &str); 6] = [
     ("authentication", "enabled", "authentication (use [http] auth-enabled instead)"),
 ];
 
-pub struct Effective {
+pub struct EffectiveConfig {
     keys: Table,
     /// Legacy keys, merged over their defaults from `former.toml`.
-    former: Table,
+    legacy: Table,
 }
 
-impl Effective {
+impl EffectiveConfig {
     /// Merges the file and the environment over the defaults. Without a file, data is stored under `./data`.
     pub fn load(file: Option<&Path>, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
         // The null device is the customary way to ask for defaults.
         let Some(path) = file.filter(|path| *path != Path::new("/dev/null")) else {
             return Self::from_text(WITHOUT_FILE, environment);
         };
-        let told = |what: String| ConfigError(format!("{}: {what}", path.display()));
-        let bytes = std::fs::read(path).map_err(|error| told(error.to_string()))?;
-        let text = text::text_of(&bytes).map_err(told)?;
-        Self::from_text(&text, environment).map_err(|error| told(error.0))
+        let with_path = |message: String| ConfigError(format!("{}: {message}", path.display()));
+        let bytes = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
+        let text = text::decode(&bytes).map_err(with_path)?;
+        Self::from_text(&text, environment).map_err(|error| with_path(error.0))
     }
 
     /// Merges TOML text and the environment over the defaults.
     pub fn from_text(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
-        let (known, known_formerly) = (layers::defaults(), layers::former());
+        let (known, known_legacy) = (layers::defaults(), layers::legacy_defaults());
         let mut given: Table = text::parse(text)?;
         for (old, new) in OLD_SECTIONS {
             rename_section(&mut given, old, new);
         }
         let mut problems = Vec::new();
-        let (mut keys, mut former) = (known.clone(), known_formerly.clone());
-        let unknown = lay_over(&mut keys, given, &known, "", &mut problems);
-        let mut unknown = lay_over(&mut former, unknown, &known_formerly, "", &mut problems);
+        let (mut keys, mut legacy) = (known.clone(), known_legacy.clone());
+        let unknown = merge(&mut keys, given, &known, "", &mut problems);
+        let mut unknown = merge(&mut legacy, unknown, &known_legacy, "", &mut problems);
         // Ignore unknown keys in sections that no longer exist.
-        unknown.retain(|section, _| known.contains_key(section) || !known_formerly.contains_key(section));
-        layers::tell_unknown(&unknown, &known, &known, "", &mut problems);
-        environment::lay_over(&mut keys, &known, &environment, &mut problems);
-        environment::lay_over(&mut former, &known_formerly, &environment, &mut problems);
-        problems.extend(PROTECTIONS.iter().filter_map(|(section, key, what)| {
-            let is_on = former.get(*section)?.get(key)?.as_bool()?;
+        unknown.retain(|section, _| known.contains_key(section) || !known_legacy.contains_key(section));
+        layers::report_unknown(&unknown, &known, &known, "", &mut problems);
+        environment::apply_overrides(&mut keys, &known, &environment, &mut problems);
+        environment::apply_overrides(&mut legacy, &known_legacy, &environment, &mut problems);
+        problems.extend(UNSUPPORTED_SECURITY_KEYS.iter().filter_map(|(section, key, feature)| {
+            let is_on = legacy.get(*section)?.get(key)?.as_bool()?;
             is_on.then(|| {
-                format!("{section}.{key} is not supported and must be disabled: it does not enable {what}")
+                format!("{section}.{key} is not supported and must be disabled: it does not enable {feature}")
             })
         }));
         problems.extend(secret_problems(&keys));
         if !problems.is_empty() {
             return Err(ConfigError(problems.join("; ")));
         }
-        Ok(Self { keys, former })
+        Ok(Self { keys, legacy })
     }
 
     /// Formats the configuration as a loadable file, with the order and comments of `defaults.toml`. Redacted
     /// secrets are rejected when the file is loaded.
     pub fn to_text(&self, secrets: Secrets) -> String {
         let mut text = String::new();
-        for (header, about, keys) in layers::outline() {
+        for (header, comment, keys) in layers::outline() {
             let tables = match header {
                 "" => vec![&self.keys],
                 _ => tables(&self.keys, header.trim_matches(['[', ']'])),
             };
             for table in tables {
                 if !header.is_empty() {
-                    text += &format!("\n{}\n", with_comment(header, about));
+                    text += &format!("\n{}\n", with_comment(header, comment));
                 }
                 if keys.is_empty() {
                     text += &toml::to_string(table).expect("parsed TOML can be serialized");
                 }
-                for (key, about) in &keys {
+                for (key, comment) in &keys {
                     let is_hidden =
                         secrets == Secrets::Redact && is_secret(key) && table[*key].as_str() != Some("");
                     let value = if is_hidden { &Value::from(REDACTED) } else { &table[*key] };
-                    text += &with_comment(&format!("{key} = {value}"), about);
+                    text += &with_comment(&format!("{key} = {value}"), comment);
                     text.push('\n');
                 }
             }
@@ -112,10 +112,10 @@ impl Effective {
     }
 
     /// Returns the keys that are set to a non-default value but have no effect.
-    pub fn without_effect(&self) -> Vec<String> {
-        let mut names = names_set(&self.former, &layers::former(), "");
-        let known = names_set(&self.keys, &layers::defaults(), "").into_iter();
-        names.extend(known.filter(|name| WITHOUT_EFFECT.iter().any(|idle| name.starts_with(idle))));
+    pub fn ignored_keys(&self) -> Vec<String> {
+        let mut names = non_default_keys(&self.legacy, &layers::legacy_defaults(), "");
+        let known = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
+        names.extend(known.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
         names
     }
 

@@ -3,7 +3,7 @@
 use toml::{Table, Value};
 
 use super::effective::OLD_SECTIONS;
-use super::layers::listener;
+use super::layers::listener_template;
 use super::spellings::normalize;
 use super::value::parse_size;
 
@@ -12,7 +12,7 @@ const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 
 /// Applies environment overrides to `onto`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
 /// `INFLUXDB_UDP_ENABLED` to all UDP listeners.
-pub fn lay_over(
+pub fn apply_overrides(
     onto: &mut Table,
     known: &Table,
     environment: &impl Fn(&str) -> Option<String>,
@@ -25,10 +25,10 @@ pub fn lay_over(
             if let (Some(Value::Table(onto)), Some(Value::Table(known))) = (onto.get_mut(new), known.get(new))
             {
                 let name = format!("{prefix}_{}", as_variable(old));
-                layer.lay_over(onto, known, &[name], &format!("{new}."));
+                layer.apply(onto, known, &[name], &format!("{new}."));
             }
         }
-        layer.lay_over(onto, known, &[prefix], "");
+        layer.apply(onto, known, &[prefix], "");
     }
 }
 
@@ -43,21 +43,21 @@ struct Layer<'a, E> {
 
 impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
     /// Applies overrides to one table. `names` are its variable name prefixes, lowest precedence first.
-    fn lay_over(&mut self, onto: &mut Table, known: &Table, names: &[String], path: &str) {
+    fn apply(&mut self, onto: &mut Table, known: &Table, names: &[String], path: &str) {
         for (key, default) in known {
             let names: Vec<String> =
                 names.iter().map(|name| format!("{name}_{}", as_variable(key))).collect();
             let full = format!("{path}{key}");
-            match (default, listener(default), onto.get_mut(key)) {
+            match (default, listener_template(default), onto.get_mut(key)) {
                 (Value::Table(known), _, Some(Value::Table(onto))) => {
-                    self.lay_over(onto, known, &names, &format!("{full}."));
+                    self.apply(onto, known, &names, &format!("{full}."));
                 }
                 (_, Some(template), Some(Value::Array(elements))) => {
                     for (position, element) in elements.iter_mut().enumerate() {
                         let Value::Table(element) = element else { continue };
                         let numbered = names.iter().map(|name| format!("{name}_{position}"));
                         let names: Vec<String> = names.iter().cloned().chain(numbered).collect();
-                        self.lay_over(element, template, &names, &format!("{full}."));
+                        self.apply(element, template, &names, &format!("{full}."));
                     }
                 }
                 _ => {
@@ -65,7 +65,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
                         let Some(text) = (self.environment)(name).filter(|text| !text.is_empty()) else {
                             continue;
                         };
-                        match read(name, key, &text, default) {
+                        match parse_value(name, key, &text, default) {
                             Ok(value) => onto.insert(key.clone(), normalize(value, &full)),
                             Err(problem) => {
                                 self.problems.push(problem);
@@ -80,9 +80,9 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
 }
 
 /// Parses a variable's value as the type of the key's default.
-fn read(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
+fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
     let (kind, value) = match default {
-        Value::Boolean(_) => ("bool", truth(text).map(Value::Boolean)),
+        Value::Boolean(_) => ("bool", parse_bool(text).map(Value::Boolean)),
         Value::Integer(_) => ("int", integer(text).map(Value::Integer)),
         Value::Array(_) => {
             let parts = text.split(',').map(|part| Value::String(part.trim().to_owned()));
@@ -102,7 +102,7 @@ fn integer(text: &str) -> Option<i64> {
 }
 
 /// Parses a boolean in Go or YAML syntax. Compose files and Helm charts use both.
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "t" | "1" | "yes" | "on" => Some(true),
         "false" | "f" | "0" | "no" | "off" => Some(false),

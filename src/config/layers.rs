@@ -19,42 +19,36 @@ pub fn defaults() -> Table {
 }
 
 /// A key and its comment.
-type Said = (&'static str, &'static str);
+type CommentedKey = (&'static str, &'static str);
 
 /// Returns each header in `defaults.toml` with its comment and keys, in file order. The first header is
 /// empty.
-pub fn outline() -> Vec<(&'static str, &'static str, Vec<Said>)> {
+pub fn outline() -> Vec<(&'static str, &'static str, Vec<CommentedKey>)> {
     let mut outline = vec![("", "", Vec::new())];
     for line in DEFAULTS.lines() {
-        let (line, said) = line.split_once('#').unwrap_or((line, ""));
-        let (line, said) = (line.trim(), said.trim());
+        let (line, comment) = line.split_once('#').unwrap_or((line, ""));
+        let (line, comment) = (line.trim(), comment.trim());
         if line.starts_with('[') {
-            outline.push((line, said, Vec::new()));
+            outline.push((line, comment, Vec::new()));
         } else if let (Some((key, _)), Some((_, _, keys))) = (line.split_once(" = "), outline.last_mut()) {
-            keys.push((key, said));
+            keys.push((key, comment));
         }
     }
     outline
 }
 
-pub fn former() -> Table {
+pub fn legacy_defaults() -> Table {
     include_str!("former.toml").parse().expect("former.toml is valid TOML")
 }
 
 /// Returns the template element if `known` is an array of listeners.
-pub fn listener(known: &Value) -> Option<&Table> {
+pub fn listener_template(known: &Value) -> Option<&Table> {
     known.as_array()?.first()?.as_table()
 }
 
 /// Merges `given` into `onto` and returns the keys that are not in `known`. Keys are case-insensitive, as in
 /// InfluxDB.
-pub fn lay_over(
-    onto: &mut Table,
-    given: Table,
-    known: &Table,
-    path: &str,
-    problems: &mut Vec<String>,
-) -> Table {
+pub fn merge(onto: &mut Table, given: Table, known: &Table, path: &str, problems: &mut Vec<String>) -> Table {
     let mut unknown = Table::new();
     let mut seen: Vec<&str> = Vec::new();
     for (name, value) in given {
@@ -73,17 +67,17 @@ pub fn lay_over(
                 if FREE_TABLES.contains(&full.as_str()) || known.is_empty() {
                     onto.insert(key.clone(), Value::Table(inner));
                 } else if let Some(Value::Table(onto)) = onto.get_mut(key) {
-                    let rest = lay_over(onto, inner, known, &format!("{full}."), problems);
+                    let rest = merge(onto, inner, known, &format!("{full}."), problems);
                     if !rest.is_empty() {
                         unknown.insert(key.clone(), Value::Table(rest));
                     }
                 }
             }
             (Value::Table(_), _) => problems.push(format!("{full} must be a section: [{full}]")),
-            (default, value) => match listener(default) {
+            (default, value) => match listener_template(default) {
                 Some(template) => {
-                    let (laid, rest) = listeners(value, template, &full, problems);
-                    onto.insert(key.clone(), Value::Array(laid));
+                    let (merged, rest) = merge_listeners(value, template, &full, problems);
+                    onto.insert(key.clone(), Value::Array(merged));
                     if !rest.is_empty() {
                         unknown.insert(key.clone(), Value::Array(rest));
                     }
@@ -98,7 +92,7 @@ pub fn lay_over(
 }
 
 /// Merges each listener over `template`. Returns the merged listeners and their unknown keys.
-fn listeners(
+fn merge_listeners(
     value: Value,
     template: &Table,
     full: &str,
@@ -109,57 +103,59 @@ fn listeners(
         // Older files have a single table instead of an array of tables.
         single => vec![single],
     };
-    let (mut laid, mut unknown) = (Vec::new(), Vec::new());
+    let (mut merged, mut unknown) = (Vec::new(), Vec::new());
     for element in elements {
         let Value::Table(mut element) = element else {
             problems.push(format!("{full} must be a section: [[{full}]]"));
             continue;
         };
         // An empty or zero value selects the default, as in InfluxDB.
-        element.retain(|key, value| value.is_bool() || !is_off(value, template.get(key)));
+        element.retain(|key, value| value.is_bool() || !is_zero_value(value, template.get(key)));
         let mut listener = template.clone();
-        let rest = lay_over(&mut listener, element, template, &format!("{full}."), problems);
-        laid.push(Value::Table(listener));
+        let rest = merge(&mut listener, element, template, &format!("{full}."), problems);
+        merged.push(Value::Table(listener));
         if !rest.is_empty() {
             unknown.push(Value::Table(rest));
         }
     }
-    (laid, unknown)
+    (merged, unknown)
 }
 
-fn time(value: &Value) -> Option<u64> {
+fn duration_ns(value: &Value) -> Option<u64> {
     value.as_str().and_then(|text| value::parse_duration(text).ok())
 }
 
 /// Returns whether a value is false, zero, empty, or a zero duration for a duration key.
-fn is_off(value: &Value, known: Option<&Value>) -> bool {
+fn is_zero_value(value: &Value, known: Option<&Value>) -> bool {
     match value {
         Value::Boolean(is_on) => !is_on,
         Value::Integer(number) => *number == 0,
-        Value::String(text) => text.is_empty() || time(value) == Some(0) && known.and_then(time).is_some(),
+        Value::String(text) => {
+            text.is_empty() || duration_ns(value) == Some(0) && known.and_then(duration_ns).is_some()
+        }
         Value::Array(elements) => elements.is_empty(),
         _ => false,
     }
 }
 
 /// Returns the keys in `set` whose values are neither zero nor the default from `known`.
-pub fn names_set(set: &Table, known: &Table, path: &str) -> Vec<String> {
+pub fn non_default_keys(set: &Table, known: &Table, path: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in set {
         let full = format!("{path}{key}");
         match (value, known.get(key)) {
             (Value::Table(set), Some(Value::Table(known))) if !known.is_empty() => {
-                names.extend(names_set(set, known, &format!("{full}.")));
+                names.extend(non_default_keys(set, known, &format!("{full}.")));
             }
             (Value::Table(set), _) if set.is_empty() => {}
-            (Value::Array(set), Some(known)) if listener(known).is_some() => {
-                let template = listener(known).expect("checked by the match guard");
+            (Value::Array(set), Some(known)) if listener_template(known).is_some() => {
+                let template = listener_template(known).expect("checked by the match guard");
                 for element in set.iter().filter_map(Value::as_table) {
-                    names.extend(names_set(element, template, &format!("{full}.")));
+                    names.extend(non_default_keys(element, template, &format!("{full}.")));
                 }
             }
             (value, known) => {
-                if !is_off(value, known) && known.is_none_or(|known| !is_same(value, known)) {
+                if !is_zero_value(value, known) && known.is_none_or(|known| !is_same(value, known)) {
                     names.push(full);
                 }
             }
@@ -171,11 +167,11 @@ pub fn names_set(set: &Table, known: &Table, path: &str) -> Vec<String> {
 
 /// Compares two values. Durations are compared by length, so "1m" equals "1m0s".
 fn is_same(one: &Value, other: &Value) -> bool {
-    one == other || time(one).is_some_and(|one| time(other) == Some(one))
+    one == other || duration_ns(one).is_some_and(|one| duration_ns(other) == Some(one))
 }
 
 /// Adds an error for each unknown key, suggesting the closest known key.
-pub fn tell_unknown(
+pub fn report_unknown(
     unknown: &Table,
     known: &Table,
     sections: &Table,
@@ -185,12 +181,12 @@ pub fn tell_unknown(
     for (name, value) in unknown {
         match (value, known.get(name)) {
             (Value::Table(inner), Some(Value::Table(known))) => {
-                tell_unknown(inner, known, sections, &format!("{path}{name}."), problems);
+                report_unknown(inner, known, sections, &format!("{path}{name}."), problems);
             }
-            (Value::Array(elements), Some(known)) if listener(known).is_some() => {
-                let template = listener(known).expect("checked by the match guard");
+            (Value::Array(elements), Some(known)) if listener_template(known).is_some() => {
+                let template = listener_template(known).expect("checked by the match guard");
                 for element in elements.iter().filter_map(Value::as_table) {
-                    tell_unknown(element, template, sections, &format!("{path}{name}."), problems);
+                    report_unknown(element, template, sections, &format!("{path}{name}."), problems);
                 }
             }
             _ => problems.push(match nearest(name, known, sections, path) {

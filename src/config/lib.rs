@@ -21,7 +21,7 @@ mod value;
 
 use std::path::Path;
 
-pub use effective::Effective;
+pub use effective::EffectiveConfig;
 pub use secrets::Secrets;
 pub use sections::*;
 pub use value::{Duration, Size};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use toml::Value;
 
-use super::layers::{defaults, former};
+use super::layers::{defaults, legacy_defaults};
 use super::*;
 
 const MINIMAL: &str = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n";
@@ -13,7 +13,7 @@ const MINIMAL: &str = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n";
 fn load(text: &str, environment: &[(&str, &str)]) -> Result<Config> {
     let environment: BTreeMap<_, _> = environment.iter().copied().collect();
     let lookup = |name: &str| environment.get(name).map(|value| value.to_string());
-    Effective::from_text(text, lookup)?.config()
+    EffectiveConfig::from_text(text, lookup)?.config()
 }
 
 fn check_error(text: &str, want: &str) {
@@ -22,7 +22,7 @@ fn check_error(text: &str, want: &str) {
 }
 
 #[test]
-fn the_table_of_defaults_reads_into_the_config() {
+fn defaults_deserialize() {
     let config = load(MINIMAL, &[]).unwrap();
     assert_eq!(config.http.bind_address, ":8086");
     assert_eq!(config.coordinator.write_timeout.std(), std::time::Duration::from_secs(10));
@@ -31,14 +31,14 @@ fn the_table_of_defaults_reads_into_the_config() {
 }
 
 #[test]
-fn without_a_file_the_node_is_for_this_machine_only() {
-    let config = Effective::load(None, |_| None).unwrap().config().unwrap();
+fn no_file_listens_on_loopback() {
+    let config = EffectiveConfig::load(None, |_| None).unwrap().config().unwrap();
     assert_eq!(config.http.bind_address, "127.0.0.1:8086");
     assert_eq!(config.data.dir, PathBuf::from("data"));
 }
 
 #[test]
-fn sizes_and_durations_take_their_suffixes() {
+fn sizes_and_durations_accept_suffixes() {
     let text = format!(
         "{MINIMAL}cache-max-memory-size = \"400m\"\ncache-snapshot-write-cold-duration = \"1h30m\"\n"
     );
@@ -59,7 +59,7 @@ fn sizes_and_durations_take_their_suffixes() {
 }
 
 #[test]
-fn an_unknown_key_names_the_nearest_one() {
+fn unknown_key_suggests_closest_match() {
     check_error(
         &format!("{MINIMAL}[http]\nbind-adress = \":1\"\n"),
         "unknown key http.bind-adress, did you mean http.bind-address?",
@@ -82,7 +82,7 @@ fn an_unknown_key_names_the_nearest_one() {
 }
 
 #[test]
-fn what_must_be_there_and_what_is_not_built_is_told() {
+fn missing_and_invalid_values_are_rejected() {
     check_error("[data]\ndir = \"d\"\n", "Meta.Dir must be specified");
     check_error("[meta]\ndir = \"d\"\n", "Data.Dir must be specified");
     check_error(&format!("{MINIMAL}engine = \"bz1\"\n"), "unrecognized engine bz1");
@@ -101,7 +101,7 @@ fn what_must_be_there_and_what_is_not_built_is_told() {
 }
 
 #[test]
-fn the_environment_is_laid_over_the_file() {
+fn environment_overrides_file() {
     let text = format!(
         "{MINIMAL}[http]\nbind-address = \":1\"\n[[udp]]\n[[udp]]\n[cluster]\nwrite-timeout = \"3s\"\n"
     );
@@ -134,8 +134,8 @@ fn the_environment_is_laid_over_the_file() {
 }
 
 #[test]
-fn a_section_can_be_added_to_what_is_printed() {
-    let printed = Effective::load(None, |_| None).unwrap().to_text(Secrets::Show);
+fn printed_config_accepts_appended_section() {
+    let printed = EffectiveConfig::load(None, |_| None).unwrap().to_text(Secrets::Show);
     let text = format!("{printed}\n[[udp]]\nenabled = true\n");
     let config = load(&text, &[]).unwrap();
     assert!(config.udp[1].enabled && !config.udp[0].enabled);
@@ -148,24 +148,24 @@ fn a_section_can_be_added_to_what_is_printed() {
 }
 
 #[test]
-fn what_is_printed_can_be_fed_back() {
+fn printed_config_round_trips() {
     let text = format!("{MINIMAL}[[udp]]\nenabled = true\n[http.headers]\nX-Frame-Options = \"DENY\"\n");
-    let first = Effective::from_text(&text, |_| None).unwrap();
-    let second = Effective::from_text(&first.to_text(Secrets::Show), |_| None).unwrap();
+    let first = EffectiveConfig::from_text(&text, |_| None).unwrap();
+    let second = EffectiveConfig::from_text(&first.to_text(Secrets::Show), |_| None).unwrap();
     assert_eq!(first.to_text(Secrets::Show), second.to_text(Secrets::Show));
     let config = second.config().unwrap();
     assert_eq!(config.http.headers["X-Frame-Options"], "DENY");
 }
 
 #[test]
-fn addresses_without_a_host_mean_every_one() {
+fn address_without_host_binds_all_interfaces() {
     assert_eq!(socket_address("127.0.0.1:80").unwrap().to_string(), "127.0.0.1:80");
     assert!(socket_address(":8086").unwrap().ip().is_unspecified());
     assert!(socket_address("8086").is_err() && socket_address(":x").is_err());
 }
 
 #[test]
-fn how_collectd_data_must_be_protected_is_taken() {
+fn collectd_security_settings_are_parsed() {
     let plain = load(&format!("{MINIMAL}[[collectd]]\nenabled = true\n"), &[]).unwrap();
     let listener = &plain.collectd[0];
     assert_eq!(
@@ -181,9 +181,9 @@ fn how_collectd_data_must_be_protected_is_taken() {
 }
 
 #[test]
-fn former_keys_are_taken_and_those_that_are_on_are_told() {
-    let told = |text: &str| Effective::from_text(text, |_| None).unwrap().without_effect();
-    assert!(told(MINIMAL).is_empty());
+fn legacy_keys_are_accepted_and_reported_if_set() {
+    let ignored = |text: &str| EffectiveConfig::from_text(text, |_| None).unwrap().ignored_keys();
+    assert!(ignored(MINIMAL).is_empty());
     let text = format!(
         "{MINIMAL}max-series-per-database = 1000\nwal-dir = \"w\"\nwal-fsync-delay = \"100ms\"\n\
          max-values-per-tag = 100000\nquery-log-enabled = false\n[http]\nflux-enabled = true\n\
@@ -193,7 +193,7 @@ fn former_keys_are_taken_and_those_that_are_on_are_told() {
          [[udp]]\nudp-payload-size = 1400\n"
     );
     assert_eq!(
-        told(&text),
+        ignored(&text),
         [
             "admin.enabled",
             "data.max-series-per-database",
@@ -207,31 +207,31 @@ fn former_keys_are_taken_and_those_that_are_on_are_told() {
     );
     let variable = |name: &str| (name == "INFLUXDB_DATA_MAX_VALUES_PER_TAG").then(|| "7".to_owned());
     assert_eq!(
-        Effective::from_text(MINIMAL, variable).unwrap().without_effect(),
+        EffectiveConfig::from_text(MINIMAL, variable).unwrap().ignored_keys(),
         ["data.max-values-per-tag"]
     );
 }
 
 #[test]
-fn no_key_has_an_effect_and_none() {
+fn no_key_is_both_current_and_legacy() {
     fn check(former: &toml::Table, known: &toml::Table, path: &str) {
         for (key, value) in former {
             match (value, known.get(key)) {
                 (_, None) => {}
                 (Value::Table(former), Some(Value::Table(known))) => check(former, known, key),
                 (former, Some(known)) => {
-                    let former =
-                        layers::listener(former).unwrap_or_else(|| panic!("{path}.{key} is in both"));
-                    check(former, layers::listener(known).unwrap(), key);
+                    let former = layers::listener_template(former)
+                        .unwrap_or_else(|| panic!("{path}.{key} is in both"));
+                    check(former, layers::listener_template(known).unwrap(), key);
                 }
             }
         }
     }
-    check(&former(), &defaults(), "");
+    check(&legacy_defaults(), &defaults(), "");
 }
 
 #[test]
-fn a_promise_of_protection_that_is_not_kept_ends_the_start() {
+fn unsupported_security_setting_is_rejected() {
     check_error(
         "[meta]\ndir = \"m\"\nldap-allowed = true\n[data]\ndir = \"d\"\n",
         "meta.ldap-allowed is not supported",
@@ -241,13 +241,13 @@ fn a_promise_of_protection_that_is_not_kept_ends_the_start() {
 }
 
 #[test]
-fn durations_want_a_unit_where_influxdb_wants_one() {
-    let of =
+fn durations_require_a_unit_as_in_influxdb() {
+    let load_with =
         |key: &str, value: &str| load(&format!("{MINIMAL}[http]\n[coordinator]\n{key} = {value}\n"), &[]);
-    assert_eq!(of("query-timeout", "0").unwrap().coordinator.query_timeout, Duration(0));
-    assert_eq!(of("query-timeout", "\"0\"").unwrap().coordinator.query_timeout, Duration(0));
+    assert_eq!(load_with("query-timeout", "0").unwrap().coordinator.query_timeout, Duration(0));
+    assert_eq!(load_with("query-timeout", "\"0\"").unwrap().coordinator.query_timeout, Duration(0));
     for value in ["30", "\"30\""] {
-        let error = of("query-timeout", value).unwrap_err().0;
+        let error = load_with("query-timeout", value).unwrap_err().0;
         assert!(error.contains("did you mean \"30s\"?") && error.contains("query-timeout"), "{error}");
     }
     let text = format!("{MINIMAL}[http]\nenqueued-write-timeout = 30000000000\n");
@@ -255,7 +255,7 @@ fn durations_want_a_unit_where_influxdb_wants_one() {
 }
 
 #[test]
-fn a_listener_can_be_switched_on_by_the_environment_alone() {
+fn environment_alone_can_enable_a_listener() {
     let variables = [
         ("INFLUXDB_GRAPHITE_ENABLED", "True"),
         ("INFLUXDB_UDP_0_ENABLED", "1"),
@@ -270,7 +270,7 @@ fn a_listener_can_be_switched_on_by_the_environment_alone() {
 }
 
 #[test]
-fn nothing_said_of_a_listener_asks_for_the_default() {
+fn empty_listener_values_select_defaults() {
     let text = format!(
         "{MINIMAL}[[udp]]\ndatabase = \"0\"\nprecision = \"\"\nbatch-size = 0\nbatch-timeout = 0\n\
          [collectd]\ntypesdb = \"\"\n[[opentsdb]]\nlog-point-errors = false\n"
@@ -284,7 +284,7 @@ fn nothing_said_of_a_listener_asks_for_the_default() {
 }
 
 #[test]
-fn a_file_is_read_whatever_editor_saved_it() {
+fn common_encodings_and_line_endings_are_accepted() {
     let text = "[Meta]\nDIR = \"m\"\n[data]\ndir = \"d\"  # Größe\n[HTTP]\nRealm = \"x\"\n";
     let wide = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
     let latin: Vec<u8> = text.chars().map(|letter| letter as u8).collect();
@@ -301,12 +301,12 @@ fn a_file_is_read_whatever_editor_saved_it() {
         [text.as_bytes(), b"\x1a"].concat(),
     ];
     for bytes in forms {
-        let text = text::text_of(&bytes).unwrap();
+        let text = text::decode(&bytes).unwrap();
         let config = load(&text, &[]).unwrap_or_else(|error| panic!("{error} in {text:?}"));
         assert_eq!((config.http.realm.as_str(), config.data.dir), ("x", PathBuf::from("d")));
     }
     assert_eq!(
-        text::text_of(b"a = 1\nb = \"# \xe9\"\n").unwrap_err(),
+        text::decode(b"a = 1\nb = \"# \xe9\"\n").unwrap_err(),
         "line 2: invalid UTF-8; save the file as UTF-8"
     );
     check_error("[http]\nrealm\u{a0}= \"x\"\n", "line 2, `realm\u{a0}= \"x\"`: found a non-breaking space");

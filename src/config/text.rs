@@ -6,34 +6,34 @@ use super::secrets::redact_line;
 use super::{ConfigError, Result};
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may contain invalid UTF-8.
-pub fn text_of(bytes: &[u8]) -> Result<String, String> {
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
-        [0xef, 0xbb, 0xbf, rest @ ..] => narrow(rest)?,
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
         // A configuration starts with a Latin character and contains no NUL, so a zero byte indicates UTF-16.
-        [first, 0, ..] if *first != 0 => wide(bytes, u16::from_le_bytes)?,
-        [0, second, ..] if *second != 0 => wide(bytes, u16::from_be_bytes)?,
-        _ => narrow(bytes)?,
+        [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
+        _ => decode_utf8(bytes)?,
     };
     // Accept classic Mac OS line endings and the DOS end-of-file marker.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n") };
     Ok(text.trim_end_matches(['\u{1a}', '\0']).to_owned())
 }
 
-fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
     char::decode_utf16(units)
         .collect::<Result<String, _>>()
         .map_err(|_| "the file is neither UTF-16 nor UTF-8: save it as UTF-8".to_owned())
 }
 
-fn narrow(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(text.to_owned());
     }
     for (at, line) in bytes.split(|&byte| byte == b'\n').enumerate() {
-        if std::str::from_utf8(&line[..comment_at(line)]).is_err() {
+        if std::str::from_utf8(&line[..comment_start(line)]).is_err() {
             return Err(format!("line {}: invalid UTF-8; save the file as UTF-8", at + 1));
         }
     }
@@ -41,7 +41,7 @@ fn narrow(bytes: &[u8]) -> Result<String, String> {
 }
 
 /// Returns the offset of the line's comment, or the line's length if it has none.
-fn comment_at(line: &[u8]) -> usize {
+fn comment_start(line: &[u8]) -> usize {
     let mut quote = None;
     for (at, &byte) in line.iter().enumerate() {
         match (byte, quote) {

@@ -34,7 +34,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     number.checked_mul(factor).ok_or_else(|| format!("size {text} is too large"))
 }
 
-fn without_unit(number: &str) -> String {
+fn missing_unit_error(number: &str) -> String {
     format!("a duration needs a unit, did you mean \"{number}s\"?")
 }
 
@@ -44,7 +44,7 @@ pub fn parse_duration(text: &str) -> Result<u64, String> {
         return Ok(0);
     }
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(without_unit(text));
+        return Err(missing_unit_error(text));
     }
     let mut rest = text.strip_prefix('+').filter(|rest| !rest.is_empty()).unwrap_or(text);
     let mut total = 0f64;
@@ -104,7 +104,7 @@ impl<'de> Deserialize<'de> for Duration {
             fn visit_i64<E: de::Error>(self, value: i64) -> Result<Duration, E> {
                 match value {
                     0 => Ok(Duration(0)),
-                    _ => Err(E::custom(without_unit(&value.to_string()))),
+                    _ => Err(E::custom(missing_unit_error(&value.to_string()))),
                 }
             }
             fn visit_str<E: de::Error>(self, value: &str) -> Result<Duration, E> {

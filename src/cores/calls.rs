@@ -11,34 +11,34 @@ use tidemark_engine::{Error, Result};
 use tidemark_net::pool::Reservation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::cancellation::{Cancelled, part, until_cancelled};
+use super::cancellation::{CancelledWork, cancel_channel, until_cancelled};
 use super::{CoreReply, CoreRequest, Message};
 
 /// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
 /// arrives or the request is cancelled.
-pub struct Answered<'a> {
+pub struct PendingReply<'a> {
     receiver: flume::Receiver<CoreReply>,
     credit: Option<Reservation>,
     /// Cancels the request. Set only for read-only requests.
-    end: Option<flume::Sender<()>>,
-    cancelled: &'a Cancelled,
+    cancel_sender: Option<flume::Sender<()>>,
+    cancelled: &'a CancelledWork,
     runtime: &'a Runtime,
 }
 
-impl<'a> Answered<'a> {
+impl<'a> PendingReply<'a> {
     /// Returns the message for a request and the handle to its reply. The credit is released only when the
     /// core has replied, even if the caller is gone, because the request occupies the mailbox until then.
-    pub fn to(
+    pub fn for_request(
         request: CoreRequest,
         credit: Reservation,
-        cancelled: &'a Cancelled,
+        cancelled: &'a CancelledWork,
         runtime: &'a Runtime,
     ) -> (Message, Self) {
         let (reply, receiver) = flume::bounded(1);
-        let (end, cancel) = request.is_question().then(part).unzip();
+        let (cancel_sender, cancel) = request.is_cancellable_read().then(cancel_channel).unzip();
         (
             Message::Call { request, reply, cancel },
-            Self { receiver, credit: Some(credit), end, cancelled, runtime },
+            Self { receiver, credit: Some(credit), cancel_sender, cancelled, runtime },
         )
     }
 
@@ -49,11 +49,11 @@ impl<'a> Answered<'a> {
     }
 }
 
-impl Drop for Answered<'_> {
+impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
         let Some(credit) = self.credit.take() else { return };
-        if let Some(end) = &self.end {
-            self.cancelled.add(end);
+        if let Some(cancel_sender) = &self.cancel_sender {
+            self.cancelled.add(cancel_sender);
         }
         let receiver = self.receiver.clone();
         self.runtime.spawn(Priority::Control, async move {
@@ -65,19 +65,19 @@ impl Drop for Answered<'_> {
 
 /// A mutating request on the caller's own core. The caller polls it inline; if the caller is dropped, a
 /// spawned task finishes it.
-pub struct ToItsEnd<'a> {
+pub struct RunToCompletion<'a> {
     work: Option<LocalFuture<CoreReply>>,
     priority: Priority,
     runtime: &'a Runtime,
 }
 
-impl<'a> ToItsEnd<'a> {
+impl<'a> RunToCompletion<'a> {
     pub fn new(work: LocalFuture<CoreReply>, priority: Priority, runtime: &'a Runtime) -> Self {
         Self { work: Some(work), priority, runtime }
     }
 }
 
-impl Future for ToItsEnd<'_> {
+impl Future for RunToCompletion<'_> {
     type Output = CoreReply;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CoreReply> {
@@ -90,7 +90,7 @@ impl Future for ToItsEnd<'_> {
     }
 }
 
-impl Drop for ToItsEnd<'_> {
+impl Drop for RunToCompletion<'_> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
             self.runtime.spawn(self.priority, async move {
@@ -101,17 +101,17 @@ impl Drop for ToItsEnd<'_> {
 }
 
 /// Runs a request and sends its reply. Stops early if a read-only request is cancelled.
-pub async fn answer(
-    served: impl Future<Output = CoreReply>,
+pub async fn serve_call(
+    work: impl Future<Output = CoreReply>,
     reply: flume::Sender<CoreReply>,
     cancel: Option<flume::Receiver<()>>,
 ) {
-    let answered = async {
-        let _ = reply.send(served.await);
+    let respond = async {
+        let _ = reply.send(work.await);
     };
     match cancel {
-        None => answered.await,
-        Some(cancel) => until_cancelled(answered, cancel).await,
+        None => respond.await,
+        Some(cancel) => until_cancelled(respond, cancel).await,
     }
 }
 
@@ -124,23 +124,23 @@ pub(super) mod tests {
 
     use futures_lite::future::{block_on, poll_once, zip};
     use tidemark_engine::model::TimeRange;
-    use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
+    use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
     use tidemark_net::pool::Pool;
-    use tidemark_runtime::Door;
+    use tidemark_runtime::RuntimeBackend;
 
     use super::*;
 
     /// A runtime that collects spawned tasks without running them.
     #[derive(Default)]
-    pub struct Tasks(RefCell<Vec<LocalFuture<()>>>);
+    pub struct TaskCollector(RefCell<Vec<LocalFuture<()>>>);
 
-    impl Tasks {
+    impl TaskCollector {
         pub fn take(&self) -> Vec<LocalFuture<()>> {
             self.0.take()
         }
     }
 
-    impl Door for Tasks {
+    impl RuntimeBackend for TaskCollector {
         fn spawn(&self, _: Priority, task: LocalFuture<()>) {
             self.0.borrow_mut().push(task);
         }
@@ -159,88 +159,88 @@ pub(super) mod tests {
         fn offload(&self, _: Box<dyn FnOnce() + Send>) {}
     }
 
-    fn question() -> CoreRequest {
-        CoreRequest::Catalog(CatalogRequest {
+    fn read_request() -> CoreRequest {
+        CoreRequest::Catalog(SchemaQuery {
             shards: Vec::new(),
             measurements: None,
             time: TimeRange::ALL,
             series: None,
-            what: CatalogKind::Measurements,
+            kind: SchemaQueryKind::Measurements,
             limit: 0,
             budget_bytes: 0,
         })
     }
 
     /// The caller's side of a call. Each test plays the serving core.
-    struct Asked {
-        tasks: Rc<Tasks>,
+    struct Caller {
+        tasks: Rc<TaskCollector>,
         runtime: Runtime,
-        cancelled: Cancelled,
+        cancelled: CancelledWork,
         credits: Pool,
     }
 
-    impl Asked {
+    impl Caller {
         fn new() -> Self {
-            let tasks = Rc::new(Tasks::default());
+            let tasks = Rc::new(TaskCollector::default());
             let runtime = Runtime::new(tasks.clone());
-            Self { tasks, runtime, cancelled: Cancelled::default(), credits: Pool::new(100) }
+            Self { tasks, runtime, cancelled: CancelledWork::default(), credits: Pool::new(100) }
         }
 
-        fn ask(&self, request: CoreRequest) -> (Message, Answered<'_>) {
+        fn send(&self, request: CoreRequest) -> (Message, PendingReply<'_>) {
             let credit = self.credits.try_reserve(60).expect("credit is available");
-            Answered::to(request, credit, &self.cancelled, &self.runtime)
+            PendingReply::for_request(request, credit, &self.cancelled, &self.runtime)
         }
     }
 
-    fn served(message: Message, work: impl Future<Output = CoreReply>) -> impl Future<Output = ()> {
+    fn serve_message(message: Message, work: impl Future<Output = CoreReply>) -> impl Future<Output = ()> {
         let Message::Call { reply, cancel, .. } = message else { panic!("expected Message::Call") };
-        answer(work, reply, cancel)
+        serve_call(work, reply, cancel)
     }
 
     #[test]
-    fn a_question_whose_asker_is_gone_ends_and_is_waited_for() {
-        let asked = Asked::new();
-        let (message, answered) = asked.ask(question());
-        let mut serving = Box::pin(served(message, pending()));
+    fn dropped_read_request_is_cancelled_and_awaited() {
+        let caller = Caller::new();
+        let (message, pending_reply) = caller.send(read_request());
+        let mut serving = Box::pin(serve_message(message, pending()));
         assert!(block_on(poll_once(&mut serving)).is_none());
-        drop(answered);
+        drop(pending_reply);
         assert!(
-            block_on(poll_once(asked.cancelled.are_over())).is_none(),
+            block_on(poll_once(caller.cancelled.wait_stopped())).is_none(),
             "the request may still hold memory"
         );
-        block_on(zip(asked.cancelled.are_over(), serving));
-        let keeps_credit = asked.tasks.0.borrow_mut().pop().expect("a task keeps the credit");
-        assert_eq!(asked.credits.used(), 60);
-        block_on(keeps_credit);
-        assert_eq!(asked.credits.used(), 0);
+        block_on(zip(caller.cancelled.wait_stopped(), serving));
+        let credit_task = caller.tasks.0.borrow_mut().pop().expect("a task keeps the credit");
+        assert_eq!(caller.credits.used(), 60);
+        block_on(credit_task);
+        assert_eq!(caller.credits.used(), 0);
     }
 
     #[test]
-    fn a_question_that_was_answered_is_not_waited_for() {
-        let asked = Asked::new();
-        let (message, answered) = asked.ask(question());
-        let work = async { CoreReply::Catalog(Ok(CatalogReply::Measurements(Vec::new()))) };
-        let (reply, ()) = block_on(zip(answered.wait(), served(message, work)));
+    fn completed_read_request_is_not_awaited() {
+        let caller = Caller::new();
+        let (message, pending_reply) = caller.send(read_request());
+        let work = async { CoreReply::Catalog(Ok(SchemaQueryReply::Measurements(Vec::new()))) };
+        let (reply, ()) = block_on(zip(pending_reply.wait(), serve_message(message, work)));
         assert!(matches!(reply, Ok(CoreReply::Catalog(Ok(_)))));
-        assert!(asked.cancelled.is_empty() && asked.tasks.0.borrow().is_empty());
-        assert_eq!(asked.credits.used(), 0);
+        assert!(caller.cancelled.is_empty() && caller.tasks.0.borrow().is_empty());
+        assert_eq!(caller.credits.used(), 0);
     }
 
     #[test]
-    fn a_change_runs_to_its_end_without_its_asker() {
-        let asked = Asked::new();
-        let (message, answered) = asked.ask(CoreRequest::Refuse(Error::Closed));
-        let (is_wanted, is_done) = (flume::bounded(1), Cell::new(false));
+    fn mutation_completes_after_caller_is_dropped() {
+        let caller = Caller::new();
+        let (message, pending_reply) = caller.send(CoreRequest::SetReadOnly(Error::Closed));
+        let (resume, is_done) = (flume::bounded(1), Cell::new(false));
         let work = async {
-            let _ = is_wanted.1.recv_async().await;
+            let _ = resume.1.recv_async().await;
             is_done.set(true);
             CoreReply::Done(Ok(()))
         };
-        let mut serving = Box::pin(served(message, work));
-        drop(answered);
+        let mut serving = Box::pin(serve_message(message, work));
+        drop(pending_reply);
         assert!(block_on(poll_once(&mut serving)).is_none());
-        is_wanted.0.send(()).expect("the request is waiting");
+        resume.0.send(()).expect("the request is waiting");
         block_on(serving);
-        assert!(is_done.get() && asked.cancelled.is_empty());
+        assert!(is_done.get() && caller.cancelled.is_empty());
     }
 }

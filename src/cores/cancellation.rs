@@ -12,40 +12,40 @@ use futures_lite::future::or;
 
 /// The work that a core has cancelled and that may still be running. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Cancelled(Rc<RefCell<Vec<flume::Sender<()>>>>);
+pub struct CancelledWork(Rc<RefCell<Vec<flume::Sender<()>>>>);
 
 /// Creates a cancellation channel. The caller keeps the sender and the worker keeps the receiver.
-pub fn part() -> (flume::Sender<()>, flume::Receiver<()>) {
+pub fn cancel_channel() -> (flume::Sender<()>, flume::Receiver<()>) {
     flume::bounded(1)
 }
 
 /// Runs `work` until it completes or is cancelled.
 pub async fn until_cancelled(work: impl Future<Output = ()>, cancel: flume::Receiver<()>) {
-    let told = async {
+    let cancellation = async {
         let _ = cancel.recv_async().await;
     };
-    or(work, told).await;
+    or(work, cancellation).await;
     // Drop the receiver last, because the caller takes that as proof that the work has released its
     // resources.
     drop(cancel);
 }
 
-impl Cancelled {
+impl CancelledWork {
     /// Cancels a part and tracks it until it stops. Only the cancellation sender is retained, not the part's
     /// results.
-    pub fn add(&self, end: &flume::Sender<()>) {
-        let _ = end.try_send(());
+    pub fn add(&self, cancel_sender: &flume::Sender<()>) {
+        let _ = cancel_sender.try_send(());
         let mut parts = self.0.borrow_mut();
         // Prune here, because nothing waits for the parts of a disconnected client. Prune only at capacity,
         // because a query may cancel thousands of parts at once.
         if parts.len() == parts.capacity() {
             parts.retain(|part| !part.is_disconnected());
         }
-        parts.push(end.clone());
+        parts.push(cancel_sender.clone());
     }
 
     /// Waits until all work cancelled so far has stopped.
-    pub async fn are_over(&self) {
+    pub async fn wait_stopped(&self) {
         let parts = self.0.borrow().clone();
         for part in parts {
             // Once the channel is full, the send blocks until the receiver is dropped.
@@ -71,33 +71,33 @@ mod tests {
     use super::*;
 
     /// Represents memory that the work holds. Clears the flag on drop.
-    struct Held<'a>(&'a Cell<bool>);
+    struct MemoryGuard<'a>(&'a Cell<bool>);
 
-    impl Drop for Held<'_> {
+    impl Drop for MemoryGuard<'_> {
         fn drop(&mut self) {
             self.0.set(false);
         }
     }
 
     #[test]
-    fn who_waits_for_the_end_of_a_part_is_woken_by_it() {
-        let cancelled = Cancelled::default();
-        let (end, cancel) = part();
-        cancelled.add(&end);
+    fn waiter_wakes_when_cancelled_work_stops() {
+        let cancelled = CancelledWork::default();
+        let (cancel_sender, cancel) = cancel_channel();
+        cancelled.add(&cancel_sender);
         let work = async {
             let _ = cancel.recv_async().await;
             yield_now().await;
             drop(cancel);
         };
-        block_on(zip(cancelled.are_over(), work));
+        block_on(zip(cancelled.wait_stopped(), work));
     }
 
     #[test]
-    fn work_that_is_given_up_ends_where_it_next_gives_way_and_is_over_when_it_holds_nothing() {
-        let cancelled = Cancelled::default();
-        let (end, cancel) = part();
+    fn cancelled_work_frees_memory_before_waiter_wakes() {
+        let cancelled = CancelledWork::default();
+        let (cancel_sender, cancel) = cancel_channel();
         let is_held = Cell::new(true);
-        let held = Held(&is_held);
+        let held = MemoryGuard(&is_held);
         let work = async move {
             let _held = held;
             loop {
@@ -106,10 +106,10 @@ mod tests {
         };
         let mut working = Box::pin(until_cancelled(work, cancel));
         assert!(block_on(poll_once(&mut working)).is_none());
-        cancelled.add(&end);
-        assert!(block_on(poll_once(cancelled.are_over())).is_none() && is_held.get());
+        cancelled.add(&cancel_sender);
+        assert!(block_on(poll_once(cancelled.wait_stopped())).is_none() && is_held.get());
         let waiting = async {
-            cancelled.are_over().await;
+            cancelled.wait_stopped().await;
             assert!(!is_held.get(), "the work's memory must be free");
         };
         block_on(zip(waiting, working));
@@ -117,9 +117,9 @@ mod tests {
     }
 
     #[test]
-    fn work_that_is_done_is_over_by_itself() {
-        let (end, cancel) = part();
+    fn completed_work_closes_its_cancel_channel() {
+        let (cancel_sender, cancel) = cancel_channel();
         block_on(until_cancelled(async {}, cancel));
-        assert!(end.is_disconnected());
+        assert!(cancel_sender.is_disconnected());
     }
 }

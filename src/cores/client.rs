@@ -4,29 +4,29 @@ use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
-use tidemark_engine::task::join::together;
+use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, MetaError, Outcome};
 use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    CoreReply, CoreRequest, CoreStats, Cores, Debts, FileRequest, KillOutcome, LateMark, LateWatch,
-    QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats, placement,
+    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateMark, LateWatch, NodeHistory,
+    PendingReplication, QueryInfo, SenderCount, StatementStats, TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
-const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cores {
     /// Writes batches to shards owned by `core`. The data is durable on success.
     pub async fn write(&self, core: usize, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         match self.call(core, CoreRequest::Write { writes }).await? {
             CoreReply::Written(outcomes) => outcomes,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -34,12 +34,12 @@ impl Cores {
     pub async fn register_fields(
         &self,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        let core = placement::registrar_of(group, self.count());
-        match self.call(core, CoreRequest::RegisterFields { group, asked }).await? {
+        let core = placement::type_authority_core(group, self.count());
+        match self.call(core, CoreRequest::RegisterFields { group, requested }).await? {
             CoreReply::Fields(fields) => fields,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -47,12 +47,12 @@ impl Cores {
     pub async fn known_fields(
         &self,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        let core = placement::registrar_of(group, self.count());
-        match self.call(core, CoreRequest::KnownFields { group, asked }).await? {
+        let core = placement::type_authority_core(group, self.count());
+        match self.call(core, CoreRequest::KnownFields { group, requested }).await? {
             CoreReply::Fields(fields) => fields,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -60,65 +60,65 @@ impl Cores {
     /// because other cores would otherwise fetch the types from it again.
     pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let forget = |core| {
-            self.ask(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
+            self.execute(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
         };
-        let registrar = placement::registrar_of(group, self.count());
-        forget(registrar).await?;
-        let others = (0..self.count()).filter(|core| *core != registrar);
-        together(others.map(forget).collect()).await.into_iter().collect()
+        let authority = placement::type_authority_core(group, self.count());
+        forget(authority).await?;
+        let others = (0..self.count()).filter(|core| *core != authority);
+        join_all(others.map(forget).collect()).await.into_iter().collect()
     }
 
-    pub async fn catalog(&self, core: usize, request: CatalogRequest) -> Result<CatalogReply> {
+    pub async fn catalog(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
         match self.call(core, CoreRequest::Catalog(request)).await? {
             CoreReply::Catalog(reply) => reply,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Returns a core's pending replication, or `None` while the core is still loading its hints.
-    pub async fn debts(&self, core: usize) -> Result<Option<Debts>> {
-        match self.call(core, CoreRequest::Debts).await? {
-            CoreReply::Debts(debts) => Ok(debts),
-            _ => Err(mismatch()),
+    pub async fn pending_replication(&self, core: usize) -> Result<Option<PendingReplication>> {
+        match self.call(core, CoreRequest::PendingReplication).await? {
+            CoreReply::PendingReplication(debts) => Ok(debts),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
     pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.call(core, CoreRequest::File(request)).await? {
-            CoreReply::File(answer) => answer,
-            _ => Err(mismatch()),
+            CoreReply::File(response) => response,
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Makes a core store hints, for all other owners, of the writes that it received from node `from` at or
     /// after HLC timestamp `since`. Returns the number of writes.
-    pub async fn hand_on(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
-        match self.call(core, CoreRequest::HandOn { from, since }).await? {
-            CoreReply::HandedOn(count) => count,
-            _ => Err(mismatch()),
+    pub async fn re_replicate(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
+        match self.call(core, CoreRequest::ReReplicate { from, since }).await? {
+            CoreReply::ReReplicated(count) => count,
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Sends a request whose reply carries only success or failure.
-    pub async fn ask(&self, core: usize, request: CoreRequest) -> Result<()> {
+    pub async fn execute(&self, core: usize, request: CoreRequest) -> Result<()> {
         match self.call(core, request).await? {
             CoreReply::Done(done) => done,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Sends a request to all other cores and waits for them. Errors are ignored, because the process exits
     /// if a core dies.
-    pub async fn ask_others(&self, request: impl Fn() -> CoreRequest) {
+    pub async fn broadcast(&self, request: impl Fn() -> CoreRequest) {
         let others = (0..self.count()).filter(|&core| core != self.this());
-        let _ = together(others.map(|core| self.ask(core, request())).collect()).await;
+        let _ = join_all(others.map(|core| self.execute(core, request())).collect()).await;
     }
 
     pub async fn stats(&self, core: usize) -> Result<CoreStats> {
         match self.call(core, CoreRequest::Stats).await? {
             CoreReply::Stats(stats) => Ok(*stats),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -126,14 +126,14 @@ impl Cores {
     pub async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
         match self.call(core, CoreRequest::Queries).await? {
             CoreReply::Queries(queries) => Ok(queries),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     pub async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
         match self.call(core, CoreRequest::KillQuery { id }).await? {
             CoreReply::Killed(outcome) => Ok(outcome),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -141,7 +141,7 @@ impl Cores {
     pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
             CoreReply::Late(marks) => Ok(marks),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -153,8 +153,8 @@ impl Cores {
         time: i64,
     ) -> Result<Result<(), String>> {
         match self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await? {
-            CoreReply::Ran(ran) => Ok(ran),
-            _ => Err(mismatch()),
+            CoreReply::ContinuousQueriesRun(result) => Ok(result),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -162,7 +162,7 @@ impl Cores {
     pub async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
         match self.call(core, CoreRequest::CountSenders(begin)).await? {
             CoreReply::Senders(counts) => Ok(counts),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -170,7 +170,7 @@ impl Cores {
     pub async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
         match self.call(core, CoreRequest::TaggedStats).await? {
             CoreReply::Tagged(stats) => Ok(stats),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -178,15 +178,15 @@ impl Cores {
     pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
         match self.call(core, CoreRequest::StatementStats).await? {
             CoreReply::Statements(stats) => Ok(stats),
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Returns the node's history since `since_ms`. The node retains one hour.
-    pub async fn remembered(&self, since_ms: i64) -> Result<Remembered> {
-        match self.call(0, CoreRequest::Remembered { since_ms }).await? {
-            CoreReply::Remembered(remembered) => Ok(*remembered),
-            _ => Err(mismatch()),
+    pub async fn history(&self, since_ms: i64) -> Result<NodeHistory> {
+        match self.call(0, CoreRequest::History { since_ms }).await? {
+            CoreReply::History(history) => Ok(*history),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -194,30 +194,30 @@ impl Cores {
     pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
         match self.call(0, CoreRequest::Rejects { database }).await? {
             CoreReply::Rejects(rejects) => rejects,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Returns the problems that prevent this node from writing: at most one for the process and one per
     /// core.
-    pub async fn troubles(&self) -> Vec<String> {
+    pub async fn alerts(&self) -> Vec<String> {
         let checks = (0..self.count()).map(|core| async move {
-            let asked = self.ask(core, CoreRequest::CheckWritable);
-            match self.runtime().timeout(CORE_ANSWER_MAX, asked).await {
+            let check = self.execute(core, CoreRequest::CheckWritable);
+            match self.runtime().timeout(HEALTH_CHECK_TIMEOUT, check).await {
                 Some(Ok(())) => None,
                 Some(Err(error)) => Some(format!("core {core}: {error}")),
                 None => Some(format!("core {core} is not responding")),
             }
         });
-        let of_cores = together(checks.collect()).await.into_iter().flatten();
-        host::short_of_files().into_iter().chain(of_cores).collect()
+        let core_alerts = join_all(checks.collect()).await.into_iter().flatten();
+        host::descriptor_shortage().into_iter().chain(core_alerts).collect()
     }
 
     /// Returns statistics for the given shards of a core.
     pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
         match self.call(core, CoreRequest::ShardStats(shards)).await? {
             CoreReply::Shards(stats) => stats,
-            _ => Err(mismatch()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -225,7 +225,7 @@ impl Cores {
     pub async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         match self.call(0, CoreRequest::Propose(command)).await {
             Ok(CoreReply::Proposed(outcome)) => outcome,
-            Ok(_) => Err(MetaError::Unavailable(mismatch().to_string())),
+            Ok(_) => Err(MetaError::Unavailable(unexpected_reply().to_string())),
             Err(error) => Err(MetaError::Unavailable(error.to_string())),
         }
     }
@@ -239,7 +239,7 @@ impl Cores {
     }
 
     /// Returns whether this node is the leader and therefore runs cluster-wide tasks.
-    pub async fn leads(&self) -> bool {
+    pub async fn is_leader(&self) -> bool {
         self.leader().await == Some(NodeId(self.node()))
     }
 
@@ -248,11 +248,11 @@ impl Cores {
     pub async fn catch_up(&self) {
         if self.view().current().nodes.len() > 1 {
             // If the leader does not respond, fall back to the local metadata.
-            let _ = self.ask(0, CoreRequest::CatchUp).await;
+            let _ = self.execute(0, CoreRequest::CatchUp).await;
         }
     }
 }
 
-fn mismatch() -> Error {
+fn unexpected_reply() -> Error {
     Error::Invalid("BUG: a core's reply does not match the request".to_owned())
 }

@@ -26,12 +26,12 @@ pub(super) struct SharedClock {
     offsets: Gauges,
     /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
     /// resolution is milliseconds on some machines.
-    given: Gauges,
+    last_issued: Gauges,
 }
 
 impl SharedClock {
     pub fn new(cores: usize) -> Self {
-        Self { offsets: Gauges::new(cores), given: Gauges::new(cores) }
+        Self { offsets: Gauges::new(cores), last_issued: Gauges::new(cores) }
     }
 }
 
@@ -45,12 +45,12 @@ pub(super) struct Clock {
 impl Clock {
     pub fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
         let clock = Self { shared, core, node };
-        clock.see(wall_ns.max(0) as u64, monotonic_ns);
+        clock.observe(wall_ns.max(0) as u64, monotonic_ns);
         clock
     }
 
     /// Advances the clock so that all later timestamps are greater than `clock`.
-    pub fn see(&self, clock: u64, monotonic_ns: u64) {
+    pub fn observe(&self, clock: u64, monotonic_ns: u64) {
         if clock >= self.now(monotonic_ns) {
             self.shared.offsets.set(self.core, clock.saturating_add(1).saturating_sub(monotonic_ns));
         }
@@ -58,8 +58,8 @@ impl Clock {
 
     /// Issues a version greater than any that this node issued before.
     pub fn next(&self, monotonic_ns: u64) -> Version {
-        let clock = self.now(monotonic_ns).max(self.shared.given.max().saturating_add(1));
-        self.shared.given.set(self.core, clock);
+        let clock = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
+        self.shared.last_issued.set(self.core, clock);
         (clock, (self.core as u64) << NODE_BITS | self.node)
     }
 
@@ -73,32 +73,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_something_has_the_greater_version_on_every_core_and_after_a_step_back() {
+    fn versions_increase_across_cores_and_clock_regressions() {
         let shared = SharedClock::new(2);
         let [one, other] = [0, 1].map(|core| Clock::new(shared.clone(), core, 7, 1_000, 10));
         let first = one.next(20);
         assert!(first.0 > 1_000);
         assert!(other.next(21) > first && one.next(21) > first);
         // A timestamp from a node that is ahead advances all cores.
-        other.see(5_000, 30);
+        other.observe(5_000, 30);
         let later = one.next(31);
         assert!(later.0 > 5_000 && one.next(31) > later && other.next(32) > later);
         // An older timestamp has no effect.
-        one.see(2_000, 40);
+        one.observe(2_000, 40);
         assert_eq!(one.next(40).0, 5_001 + 10);
         // After a restart with an earlier wall clock, the node observes the versions in its WALs.
         let [one, other] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
-        one.see(later.0, 5);
+        one.observe(later.0, 5);
         assert!(one.next(5) > later);
         assert!(other.next(5) < later, "separate nodes do not share a clock");
     }
 
     #[test]
-    fn versions_grow_from_core_to_core_while_the_time_stands_still() {
+    fn versions_increase_across_cores_within_one_tick() {
         let shared = SharedClock::new(3);
         let clocks = [0, 1, 2].map(|core| Clock::new(shared.clone(), core, 1, 1_000, 0));
-        let given: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
-        assert!(given.is_sorted_by(|earlier, later| earlier.0 < later.0), "{given:?}");
-        assert!(given.into_iter().all(|version| node_of(version) == NodeId(1)));
+        let issued: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
+        assert!(issued.is_sorted_by(|earlier, later| earlier.0 < later.0), "{issued:?}");
+        assert!(issued.into_iter().all(|version| node_of(version) == NodeId(1)));
     }
 }

@@ -84,16 +84,16 @@ pub fn add(counter: &Cell<u64>, amount: u64) {
 }
 
 /// Increments a gauge, and decrements it on drop.
-pub struct Active<'a>(&'a Cell<u64>);
+pub struct GaugeGuard<'a>(&'a Cell<u64>);
 
-impl<'a> Active<'a> {
+impl<'a> GaugeGuard<'a> {
     pub fn new(counter: &'a Cell<u64>) -> Self {
         add(counter, 1);
         Self(counter)
     }
 }
 
-impl Drop for Active<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get().saturating_sub(1));
     }

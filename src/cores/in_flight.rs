@@ -5,27 +5,27 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::{NodeId, Version};
 
 /// One core's in-flight writes and deletes. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct UnderWay(Rc<Inner>);
+pub struct InFlightWrites(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     /// The in-flight HLC timestamps per destination node, each paired with a unique id.
     clocks: RefCell<BTreeMap<NodeId, BTreeSet<(u64, u64)>>>,
-    next: Cell<u64>,
+    next_id: Cell<u64>,
 }
 
-impl UnderWay {
+impl InFlightWrites {
     /// Marks a version as in flight to `node` until the guard is dropped. Call this without yielding after
     /// the version is issued, or the watermark could pass it.
-    pub fn begin(&self, node: NodeId, (clock, _): Version) -> OnItsWay {
-        let entry = (clock, self.0.next.replace(self.0.next.get() + 1));
+    pub fn begin(&self, node: NodeId, (clock, _): Version) -> InFlightGuard {
+        let entry = (clock, self.0.next_id.replace(self.0.next_id.get() + 1));
         self.0.clocks.borrow_mut().entry(node).or_default().insert(entry);
-        OnItsWay { of: self.clone(), node, entry }
+        InFlightGuard { tracker: self.clone(), node, entry }
     }
 
     /// Returns the oldest in-flight HLC timestamp per destination node.
@@ -36,15 +36,15 @@ impl UnderWay {
 }
 
 /// See [`InFlightWrites::begin`].
-pub struct OnItsWay {
-    of: UnderWay,
+pub struct InFlightGuard {
+    tracker: InFlightWrites,
     node: NodeId,
     entry: (u64, u64),
 }
 
-impl Drop for OnItsWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if let Some(clocks) = self.of.0.clocks.borrow_mut().get_mut(&self.node) {
+        if let Some(clocks) = self.tracker.0.clocks.borrow_mut().get_mut(&self.node) {
             clocks.remove(&self.entry);
         }
     }
@@ -52,15 +52,15 @@ impl Drop for OnItsWay {
 
 /// The writes that a core still has to deliver to each node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Debts {
+pub struct PendingReplication {
     /// All versions that the core issues later have a greater HLC timestamp.
     pub clock: u64,
     /// All of the core's writes with a lower timestamp are replicated or hinted.
     pub settled: u64,
     /// The oldest undelivered timestamp per destination node.
-    pub owed: BTreeMap<NodeId, u64>,
+    pub oldest_pending: BTreeMap<NodeId, u64>,
     /// The newest timestamp received from each node.
-    pub taken: BTreeMap<NodeId, u64>,
+    pub received: BTreeMap<NodeId, u64>,
     pub gaps: GapClocks,
     /// Whether the core will write a file soon. If the watermark advances first, that file need not store
     /// versions.
@@ -77,10 +77,10 @@ pub struct GapClocks {
     pub versions_from: Option<u64>,
 }
 
-coded_struct!(GapClocks { since, versions_from });
+binary_struct!(GapClocks { since, versions_from });
 
 impl GapClocks {
-    pub fn lacks(&mut self, node: NodeId, clock: u64) {
+    pub fn record_gap(&mut self, node: NodeId, clock: u64) {
         match self.since.iter_mut().find(|(known, _)| *known == node) {
             Some((_, since)) => *since = clock.min(*since),
             None => self.since.push((node, clock)),
@@ -91,48 +91,48 @@ impl GapClocks {
         self.versions_from = Some(self.versions_from.map_or(clock, |known| known.min(clock)));
     }
 
-    fn and(mut self, other: Self) -> Self {
-        other.since.into_iter().for_each(|(node, clock)| self.lacks(node, clock));
+    fn merge(mut self, other: Self) -> Self {
+        other.since.into_iter().for_each(|(node, clock)| self.record_gap(node, clock));
         other.versions_from.into_iter().for_each(|clock| self.need_versions_from(clock));
         self
     }
 }
 
-impl Debts {
+impl PendingReplication {
     /// Combines the state of two cores.
-    pub fn and(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         self.clock = self.clock.min(other.clock);
         self.settled = self.settled.min(other.settled);
-        for (node, clock) in other.owed {
-            self.owe(node, clock);
+        for (node, clock) in other.oldest_pending {
+            self.add_pending(node, clock);
         }
-        for (node, clock) in other.taken {
-            let taken = self.taken.entry(node).or_default();
-            *taken = clock.max(*taken);
+        for (node, clock) in other.received {
+            let received = self.received.entry(node).or_default();
+            *received = clock.max(*received);
         }
-        self.gaps = self.gaps.and(other.gaps);
+        self.gaps = self.gaps.merge(other.gaps);
         self.is_busy |= other.is_busy;
         self
     }
 
-    pub fn owe(&mut self, node: NodeId, clock: u64) {
-        let owed = self.owed.entry(node).or_insert(clock);
-        *owed = clock.min(*owed);
+    pub fn add_pending(&mut self, node: NodeId, clock: u64) {
+        let oldest_pending = self.oldest_pending.entry(node).or_insert(clock);
+        *oldest_pending = clock.min(*oldest_pending);
     }
 }
 
 /// The cluster's replication progress, as last reported to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Lag {
+pub struct ClusterProgress {
     /// This node has received all its writes with a lower HLC timestamp.
-    pub mark: u64,
+    pub watermark: u64,
     /// Whether this node knows a leader, which implies that it is not in a minority partition.
     pub has_leader: bool,
     /// Nodes that have been missing writes for more than a moment.
     pub behind: Vec<NodeId>,
     /// Nodes that were down and may be missing every write since. Other lagging nodes miss at most the writes
     /// that were in flight when a coordinator stopped.
-    pub returning: Vec<NodeId>,
+    pub recovering: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
     pub known_index: u64,
     /// The metadata index that all nodes have applied, including unreachable ones.
@@ -140,14 +140,14 @@ pub struct Lag {
     /// The highest metadata index on any node.
     pub newest_index: u64,
     /// Whether a majority may be making progress without this node.
-    pub is_cut_off: bool,
+    pub is_in_minority: bool,
     /// When this information expires, in local time. `None` if there are no other nodes.
     pub valid_until_ns: Option<u64>,
     /// Lagging nodes, as reported by the nodes that hold their pending writes, each with its oldest missing
     /// timestamp.
-    pub lacking: Vec<(NodeId, u64)>,
+    pub oldest_missing: Vec<(NodeId, u64)>,
     /// Unreachable nodes, each with the local time in nanoseconds since which it has been unreachable.
-    pub silent: Vec<(NodeId, u64)>,
+    pub unreachable: Vec<(NodeId, u64)>,
     /// Every write that this node received from others with a lower timestamp has reached all its owners.
     pub settled: u64,
     /// Unreachable nodes that `settled` ignores, until a write with the given timestamp or a later one
@@ -156,12 +156,12 @@ pub struct Lag {
     /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
     pub arrived: u64,
     /// The last reported value of `arrived` for each node.
-    pub arrived_at: Vec<(NodeId, u64)>,
+    pub arrived_by_node: Vec<(NodeId, u64)>,
 }
 
-impl Lag {
+impl ClusterProgress {
     /// The maximum value of [`staleness_of`](Self::staleness_of).
-    pub const RETURNING: u64 = 2;
+    pub const MAX_STALENESS: u64 = 2;
 
     pub fn is_behind(&self, node: NodeId) -> bool {
         self.behind.contains(&node)
@@ -169,8 +169,8 @@ impl Lag {
 
     /// Ranks how stale a node may be: 0 if it is up to date, 1 if it may miss a few recent writes, and 2 if
     /// it may miss all writes from its downtime.
-    pub fn lack_of(&self, node: NodeId) -> u64 {
-        u64::from(self.is_behind(node)) * (1 + u64::from(self.returning.contains(&node)))
+    pub fn staleness_of(&self, node: NodeId) -> u64 {
+        u64::from(self.is_behind(node)) * (1 + u64::from(self.recovering.contains(&node)))
     }
 }
 
@@ -179,44 +179,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_core_owes_each_node_the_oldest_of_what_is_on_its_way_there() {
-        let under_way = UnderWay::default();
+    fn oldest_in_flight_timestamp_is_tracked_per_node() {
+        let in_flight = InFlightWrites::default();
         let [one, two] = [1, 2].map(NodeId);
-        let first = under_way.begin(one, (5, 1));
-        let second = under_way.begin(one, (5, 1));
-        let _other = under_way.begin(two, (7, 1));
-        let later = under_way.begin(one, (9, 1));
-        assert_eq!(under_way.oldest(), BTreeMap::from([(one, 5), (two, 7)]));
+        let first = in_flight.begin(one, (5, 1));
+        let second = in_flight.begin(one, (5, 1));
+        let _other = in_flight.begin(two, (7, 1));
+        let later = in_flight.begin(one, (9, 1));
+        assert_eq!(in_flight.oldest(), BTreeMap::from([(one, 5), (two, 7)]));
         drop(first);
-        assert_eq!(under_way.oldest()[&one], 5);
+        assert_eq!(in_flight.oldest()[&one], 5);
         drop(second);
-        assert_eq!(under_way.oldest()[&one], 9);
+        assert_eq!(in_flight.oldest()[&one], 9);
         drop(later);
         let gaps =
             |since: &[(NodeId, u64)], versions_from| GapClocks { since: since.to_vec(), versions_from };
         let (few, more) = (gaps(&[(one, 6)], Some(4)), gaps(&[(two, 9), (one, 5)], Some(5)));
-        let debts = Debts {
+        let pending = PendingReplication {
             clock: 10,
             settled: 7,
-            owed: under_way.oldest(),
-            taken: [(one, 4)].into(),
+            oldest_pending: in_flight.oldest(),
+            received: [(one, 4)].into(),
             gaps: few,
             is_busy: false,
         };
-        assert_eq!(debts.owed, BTreeMap::from([(two, 7)]));
-        let both = debts.and(Debts {
+        assert_eq!(pending.oldest_pending, BTreeMap::from([(two, 7)]));
+        let both = pending.merge(PendingReplication {
             clock: 11,
             settled: 8,
-            owed: BTreeMap::from([(one, 3), (two, 8)]),
-            taken: [(one, 2)].into(),
+            oldest_pending: BTreeMap::from([(one, 3), (two, 8)]),
+            received: [(one, 2)].into(),
             gaps: more,
             is_busy: true,
         });
-        let owed = BTreeMap::from([(one, 3), (two, 7)]);
+        let oldest_pending = BTreeMap::from([(one, 3), (two, 7)]);
         let gaps = gaps(&[(one, 5), (two, 9)], Some(4));
         assert_eq!(
             both,
-            Debts { clock: 10, settled: 7, owed, taken: [(one, 4)].into(), gaps, is_busy: true }
+            PendingReplication {
+                clock: 10,
+                settled: 7,
+                oldest_pending,
+                received: [(one, 4)].into(),
+                gaps,
+                is_busy: true
+            }
         );
     }
 }

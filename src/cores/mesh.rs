@@ -9,7 +9,7 @@ use super::clock::SharedClock;
 #[derive(Clone)]
 pub(super) struct SharedGauges {
     pub connections: Gauges,
-    pub quiet_connections: Gauges,
+    pub idle_connections: Gauges,
     /// Schema change counters.
     pub schema_changes: Gauges,
     /// Running queries.
@@ -18,34 +18,34 @@ pub(super) struct SharedGauges {
     /// The HLC timestamp at which the node became ready. One slot per node.
     pub started: Gauges,
     /// The persisted HLC upper bound. One slot per node.
-    pub ceiling: Gauges,
+    pub hlc_upper_bound: Gauges,
 }
 
 /// One core's endpoint in the mesh.
-pub struct MeshEnd {
+pub struct MeshEndpoint {
     pub(super) core: usize,
     pub(super) senders: Vec<flume::Sender<Message>>,
     pub(super) receiver: flume::Receiver<Message>,
     pub(super) gauges: SharedGauges,
 }
 
-impl MeshEnd {
+impl MeshEndpoint {
     /// Creates the endpoints of `cores` cores, in core order.
-    pub fn of_all(cores: usize) -> Vec<Self> {
+    pub fn create_all(cores: usize) -> Vec<Self> {
         // The byte credits of each pair of cores bound these channels.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
             connections: Gauges::new(cores),
-            quiet_connections: Gauges::new(cores),
+            idle_connections: Gauges::new(cores),
             schema_changes: Gauges::new(cores),
             queries: Gauges::new(cores),
             clock: SharedClock::new(cores),
             started: Gauges::new(1),
-            ceiling: Gauges::new(1),
+            hlc_upper_bound: Gauges::new(1),
         };
-        let end =
+        let endpoint =
             |(core, receiver)| Self { core, senders: senders.clone(), receiver, gauges: gauges.clone() };
-        receivers.into_iter().enumerate().map(end).collect()
+        receivers.into_iter().enumerate().map(endpoint).collect()
     }
 
     /// Returns this core's index.

@@ -34,25 +34,25 @@ use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::{NodeId, ShardId, Version};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest};
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Data, ShardInfo, View};
+use tidemark_meta::{ClusterMeta, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::Accepted;
 use tidemark_runtime::{Gauges, LocalFuture, Runtime};
 
-use calls::{Answered, ToItsEnd};
-use cancellation::Cancelled;
+use calls::{PendingReply, RunToCompletion};
+use cancellation::CancelledWork;
 use clock::Clock;
 use mesh::SharedGauges;
 
 pub use counters::{CoreStats, CounterValues, Counters};
-pub use in_flight::{Debts, GapClocks, Lag, UnderWay};
-pub use mesh::MeshEnd;
+pub use in_flight::{ClusterProgress, GapClocks, InFlightWrites, PendingReplication};
+pub use mesh::MeshEndpoint;
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount,
+    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
-pub use serve::digest::ContentNow;
+pub use serve::digest::DigestStatus;
 pub use serve::files::FileRequest;
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
@@ -64,7 +64,7 @@ const PAIR_BYTES_MAX: u64 = 32 << 20;
 const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 
 /// Target size of a batch of scan chunks. Waking another core costs about as much as copying this many bytes.
-const SCAN_PIECE_BYTES: u64 = 64 << 10;
+const SCAN_BATCH_BYTES: u64 = 64 << 10;
 
 /// A message between cores.
 enum Message {
@@ -78,18 +78,18 @@ enum Message {
         request: ScanRequest,
         /// Whether the query already counts as long-running.
         is_long: bool,
-        pieces: flume::Sender<Result<ScanPiece>>,
+        batches: flume::Sender<Result<ScanBatch>>,
         /// A message on this channel, or its closing, cancels the scan.
         cancel: flume::Receiver<()>,
     },
     /// A scan is likely to follow. See [`Cores::prewake_scan_cores`].
-    ScanComes,
+    ScanExpected,
     /// A connection for this core to serve.
     Connection(Accepted),
 }
 
 /// Scan chunks that are sent in one message.
-pub struct ScanPiece {
+pub struct ScanBatch {
     pub chunks: Vec<ScanChunk>,
     pub is_last: bool,
     /// The scan's peak memory use so far.
@@ -97,7 +97,7 @@ pub struct ScanPiece {
 }
 
 /// Handles the requests addressed to a core. Implemented by [`serve::Server`].
-trait Local {
+trait RequestHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
     fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>>;
@@ -105,7 +105,7 @@ trait Local {
     fn send_scan(
         &self,
         request: ScanRequest,
-        pieces: flume::Sender<Result<ScanPiece>>,
+        batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()>;
 }
@@ -119,7 +119,7 @@ pub trait PulledScan {
 /// A core's handle to all cores. Cheap to clone, and never leaves its core. Clones share the set of cancelled
 /// work.
 #[derive(Clone)]
-pub struct Cores(Rc<Inner>, Cancelled);
+pub struct Cores(Rc<Inner>, CancelledWork);
 
 struct Inner {
     this: usize,
@@ -127,50 +127,56 @@ struct Inner {
     /// Remaining send credit per destination core.
     credits: Vec<Pool>,
     field_credits: Vec<Pool>,
-    local: OnceCell<Rc<dyn Local>>,
+    handler: OnceCell<Rc<dyn RequestHandler>>,
     runtime: Runtime,
     view: View,
     counters: Counters,
     gauges: SharedGauges,
     /// The random initial value of this core's schema change counter.
-    first_change: u64,
+    schema_change_base: u64,
     clock: Clock,
     /// The greatest HLC timestamp in the WALs that this core replayed.
     replayed_clock: Cell<u64>,
-    under_way: UnderWay,
-    lag: RefCell<Rc<Lag>>,
+    in_flight: InFlightWrites,
+    progress: RefCell<Rc<ClusterProgress>>,
     /// The other cores that took part in the last scan.
-    scanned_with: RefCell<Vec<usize>>,
+    last_scan_cores: RefCell<Vec<usize>>,
     write_timeout: Duration,
     node: u64,
 }
 
 impl Cores {
-    fn new(end: &MeshEnd, runtime: Runtime, view: View, node: u64, write_timeout: Duration) -> Self {
+    fn new(
+        endpoint: &MeshEndpoint,
+        runtime: Runtime,
+        view: View,
+        node: u64,
+        write_timeout: Duration,
+    ) -> Self {
         // The shift keeps the sum over all cores far from overflow.
-        let first_change = runtime.random() >> 16;
-        end.gauges.schema_changes.set(end.core, first_change);
+        let schema_change_base = runtime.random() >> 16;
+        endpoint.gauges.schema_changes.set(endpoint.core, schema_change_base);
         let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
         let inner = Inner {
-            this: end.core,
-            mailboxes: end.senders.clone(),
-            credits: end.senders.iter().map(|_| Pool::new(PAIR_BYTES_MAX)).collect(),
-            field_credits: end.senders.iter().map(|_| Pool::new(PAIR_FIELDS_BYTES_MAX)).collect(),
-            local: OnceCell::new(),
+            this: endpoint.core,
+            mailboxes: endpoint.senders.clone(),
+            credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_BYTES_MAX)).collect(),
+            field_credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_FIELDS_BYTES_MAX)).collect(),
+            handler: OnceCell::new(),
             runtime,
             view,
             counters: Counters::default(),
-            gauges: end.gauges.clone(),
-            first_change,
-            clock: Clock::new(end.gauges.clock.clone(), end.core, node, wall_ns, monotonic_ns),
+            gauges: endpoint.gauges.clone(),
+            schema_change_base,
+            clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
             replayed_clock: Cell::default(),
-            under_way: UnderWay::default(),
-            lag: RefCell::default(),
-            scanned_with: RefCell::default(),
+            in_flight: InFlightWrites::default(),
+            progress: RefCell::default(),
+            last_scan_cores: RefCell::default(),
             write_timeout,
             node,
         };
-        Self(Rc::new(inner), Cancelled::default())
+        Self(Rc::new(inner), CancelledWork::default())
     }
 
     pub fn count(&self) -> usize {
@@ -195,8 +201,8 @@ impl Cores {
     }
 
     /// Returns each core's most recent count of idle connections.
-    pub fn quiet_connections(&self) -> &Gauges {
-        &self.0.gauges.quiet_connections
+    pub fn idle_connections(&self) -> &Gauges {
+        &self.0.gauges.idle_connections
     }
 
     /// Returns a counter that grows with every acknowledged change to series, fields or tag keys on any core.
@@ -205,8 +211,8 @@ impl Cores {
         self.0.gauges.schema_changes.sum()
     }
 
-    fn note_schema_changes(&self, changes: u64) {
-        self.0.gauges.schema_changes.set(self.0.this, self.0.first_change + changes);
+    fn publish_schema_changes(&self, changes: u64) {
+        self.0.gauges.schema_changes.set(self.0.this, self.0.schema_change_base + changes);
     }
 
     /// Returns the number of running queries on each core.
@@ -230,13 +236,13 @@ impl Cores {
     }
 
     /// Advances the HLC so that all later versions have a timestamp greater than `clock`.
-    pub fn see_clock(&self, clock: u64) {
-        self.0.clock.see(clock, self.0.runtime.monotonic_ns());
+    pub fn observe_timestamp(&self, clock: u64) {
+        self.0.clock.observe(clock, self.0.runtime.monotonic_ns());
     }
 
     /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
     /// whole node.
-    pub fn note_start(&self) {
+    pub fn record_start(&self) {
         self.0.gauges.started.set(0, self.version().0);
     }
 
@@ -252,27 +258,27 @@ impl Cores {
 
     /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
     /// `cluster/meta/clock_sync.rs`.
-    pub fn ceiling(&self) -> u64 {
-        self.0.gauges.ceiling.max()
+    pub fn hlc_upper_bound(&self) -> u64 {
+        self.0.gauges.hlc_upper_bound.max()
     }
 
-    pub fn set_ceiling(&self, clock: u64) {
-        self.0.gauges.ceiling.set(0, clock);
+    pub fn set_hlc_upper_bound(&self, clock: u64) {
+        self.0.gauges.hlc_upper_bound.set(0, clock);
     }
 
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being
     /// replicated.
-    pub fn under_way(&self) -> &UnderWay {
-        &self.0.under_way
+    pub fn in_flight(&self) -> &InFlightWrites {
+        &self.0.in_flight
     }
 
     /// Returns the last known replication progress of the cluster.
-    pub fn lag(&self) -> Rc<Lag> {
-        Rc::clone(&self.0.lag.borrow())
+    pub fn cluster_progress(&self) -> Rc<ClusterProgress> {
+        Rc::clone(&self.0.progress.borrow())
     }
 
-    fn set_lag(&self, lag: Lag) {
-        *self.0.lag.borrow_mut() = Rc::new(lag);
+    fn set_cluster_progress(&self, progress: ClusterProgress) {
+        *self.0.progress.borrow_mut() = Rc::new(progress);
     }
 
     /// Returns the local core that owns a shard, or `None` if this node has no replica of it.
@@ -287,23 +293,23 @@ impl Cores {
     pub async fn call(&self, core: usize, request: CoreRequest) -> Result<CoreReply> {
         let inner = &*self.0;
         if core == inner.this {
-            let local = inner.local.get().ok_or(Error::Closed)?;
-            let (is_question, priority) = (request.is_question(), request.priority());
-            let served = local.serve(request);
-            return Ok(match is_question {
-                true => served.await,
-                false => ToItsEnd::new(served, priority, &inner.runtime).await,
+            let handler = inner.handler.get().ok_or(Error::Closed)?;
+            let (is_read_only, priority) = (request.is_cancellable_read(), request.priority());
+            let work = handler.serve(request);
+            return Ok(match is_read_only {
+                true => work.await,
+                false => RunToCompletion::new(work, priority, &inner.runtime).await,
             });
         }
         counters::add(&inner.counters.mailbox_requests, 1);
-        let credit = self.credit(core, &request).await?;
-        let (message, answered) = Answered::to(request, credit, &self.1, &inner.runtime);
+        let credit = self.reserve_credit(core, &request).await?;
+        let (message, pending_reply) = PendingReply::for_request(request, credit, &self.1, &inner.runtime);
         inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
-        answered.wait().await
+        pending_reply.wait().await
     }
 
     /// Reserves space in a core's mailbox, in FIFO order.
-    async fn credit(&self, core: usize, request: &CoreRequest) -> Result<Reservation> {
+    async fn reserve_credit(&self, core: usize, request: &CoreRequest) -> Result<Reservation> {
         let inner = &*self.0;
         let pool = match request {
             CoreRequest::RegisterFields { .. } => &inner.field_credits[core],
@@ -324,50 +330,54 @@ impl Cores {
     /// Returns this core's field type cache, used to validate batches before they leave the node. Returns
     /// `None` during startup.
     pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
-        Some(self.0.local.get()?.field_types())
+        Some(self.0.handler.get()?.field_types())
     }
 
     /// Wakes the other cores that took part in the last scan. Called before a new query is parsed, because
     /// consecutive queries tend to need the same cores.
-    pub fn tell_of_scan(&self) {
-        if self.0.runtime.is_calm() {
-            for core in self.0.scanned_with.borrow().iter() {
+    pub fn prewake_scan_cores(&self) {
+        if self.0.runtime.is_lightly_loaded() {
+            for core in self.0.last_scan_cores.borrow().iter() {
                 // If the core is gone, the scan itself reports the error.
-                let _ = self.0.mailboxes[*core].send(Message::ScanComes);
+                let _ = self.0.mailboxes[*core].send(Message::ScanExpected);
             }
         }
     }
 
     /// Starts concurrent scans on several cores. `is_entire_query` means that no other node takes part. In
     /// that case a single scan on this core is pulled on demand; otherwise scans run ahead of the consumer.
-    pub async fn scan(&self, requests: Vec<(usize, ScanRequest)>, is_all: bool) -> Result<Vec<ScanStream>> {
+    pub async fn scan(
+        &self,
+        requests: Vec<(usize, ScanRequest)>,
+        is_entire_query: bool,
+    ) -> Result<Vec<ScanStream>> {
         let inner = &*self.0;
-        let local = inner.local.get().ok_or(Error::Closed)?;
-        let is_alone = is_all && requests.len() == 1;
+        let handler = inner.handler.get().ok_or(Error::Closed)?;
+        let is_only_scan = is_entire_query && requests.len() == 1;
         let is_long = inner.runtime.is_long_query();
         let others = requests.iter().map(|(core, _)| *core).filter(|core| *core != inner.this);
-        *inner.scanned_with.borrow_mut() = if is_alone { Vec::new() } else { others.collect() };
-        let (mut streams, mut own) = (Vec::with_capacity(requests.len()), None);
+        *inner.last_scan_cores.borrow_mut() = if is_only_scan { Vec::new() } else { others.collect() };
+        let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
         for (core, request) in requests {
-            if core == inner.this && is_alone {
-                return Ok(vec![ScanStream::pulled(local.scan(request).await?)]);
+            if core == inner.this && is_only_scan {
+                return Ok(vec![ScanStream::pulled(handler.scan(request).await?)]);
             }
-            let (stream, pieces, cancel) = ScanStream::sent(&self.1, &inner.runtime);
+            let (stream, batches, cancel) = ScanStream::channel(&self.1, &inner.runtime);
             if core == inner.this {
-                own = Some(local.send_scan(request, pieces, cancel));
+                local_scan = Some(handler.send_scan(request, batches, cancel));
             } else {
                 counters::add(&inner.counters.scans_elsewhere, 1);
-                let message = Message::Scan { request, is_long, pieces, cancel };
+                let message = Message::Scan { request, is_long, batches, cancel };
                 inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
             }
             streams.push(stream);
         }
         // Run the local scan while the other cores wake up. If it does not finish, it becomes a task, and
         // polling for the other cores' results would delay that task.
-        if let Some(mut own) = own
-            && (!inner.runtime.is_calm() || poll_once(&mut own).await.is_none())
+        if let Some(mut local_scan) = local_scan
+            && (!inner.runtime.is_lightly_loaded() || poll_once(&mut local_scan).await.is_none())
         {
-            inner.runtime.spawn_query(is_long, own);
+            inner.runtime.spawn_query(is_long, local_scan);
         } else {
             streams.iter_mut().for_each(ScanStream::expect_soon);
         }
@@ -377,12 +387,12 @@ impl Cores {
     /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
     /// statements' cancellations.
     pub fn for_statement(&self) -> Self {
-        Self(Rc::clone(&self.0), Cancelled::default())
+        Self(Rc::clone(&self.0), CancelledWork::default())
     }
 
     /// Waits until the scans and requests cancelled through this handle have released their memory.
-    pub async fn cancelled_are_over(&self) {
-        self.1.are_over().await;
+    pub async fn wait_for_cancelled(&self) {
+        self.1.wait_stopped().await;
     }
 
     /// Transfers a connection to another core. The caller must update both cores' connection counts.
@@ -392,9 +402,9 @@ impl Cores {
     }
 
     /// Maps each live shard on this node to its core.
-    pub fn placements(&self, data: &Data) -> hashbrown::HashMap<ShardId, usize> {
-        let held = data.shards_of(NodeId(self.node()));
-        held.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
+    pub fn placements(&self, data: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
+        let owned = data.shards_of(NodeId(self.node()));
+        owned.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
     }
 }
 

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
-use tidemark_meta::{Command, Data, MetaError, Outcome};
+use tidemark_meta::{ClusterMeta, Command, MetaError, Outcome};
 use tidemark_query::Reject;
 use tidemark_runtime::Priority;
 
 use super::counters::CoreStats;
-use super::in_flight::{Debts, Lag};
+use super::in_flight::{ClusterProgress, PendingReplication};
 use super::serve::files::FileRequest;
 
 /// Mailbox credit that a request needs in addition to its body, including space for the reply.
-const SMALL_BYTES: u64 = 256;
+const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 /// A request to another core or to the current one.
 pub enum CoreRequest {
@@ -28,12 +28,12 @@ pub enum CoreRequest {
     /// Registers fields and returns their authoritative types. Sent to the shard group's type authority core.
     RegisterFields {
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     },
     /// Returns the fields that are already registered. Sent to the shard group's type authority core.
     KnownFields {
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     },
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
@@ -43,7 +43,7 @@ pub enum CoreRequest {
         group: ShardGroupId,
         measurement: Vec<u8>,
     },
-    Catalog(CatalogRequest),
+    Catalog(SchemaQuery),
     /// Proposes a metadata change. Core 0 only.
     Propose(Command),
     /// Returns the metadata leader. Core 0 only.
@@ -51,19 +51,19 @@ pub enum CoreRequest {
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
     /// Installs newer metadata. It is immutable, so cores can share it.
-    Install(Arc<Data>),
+    InstallMetadata(Arc<ClusterMeta>),
     /// Returns the writes that the core still has to deliver to each node.
-    Debts,
+    PendingReplication,
     /// Stores hints for the other owners of all writes received from `from` since an HLC timestamp. Used when
     /// that node stopped, possibly in the middle of replicating them.
-    HandOn {
+    ReReplicate {
         from: NodeId,
         since: u64,
     },
     /// Distributes the replication progress that core 0 has collected.
-    Follow(Lag),
+    UpdateProgress(ClusterProgress),
     /// Makes the core read-only, because a disk write failed on another core.
-    Refuse(Error),
+    SetReadOnly(Error),
     /// Takes over WAL entries that another core found at startup.
     Adopt(Vec<ForeignEntry>),
     Stats,
@@ -90,14 +90,14 @@ pub enum CoreRequest {
     /// Returns the cost statistics of the statements that the core coordinated.
     StatementStats,
     /// Returns the node's history since `since_ms`, up to one hour. Core 0 only.
-    Remembered {
+    History {
         since_ms: i64,
     },
     /// Reports that another core rejected lines for this database. The core then buffers large bodies for it
     /// instead of streaming them.
     WatchRejects(String),
     /// Stores rejected lines. Core 0 only.
-    KeepRejects(Vec<(DatabaseId, Reject)>),
+    StoreRejects(Vec<(DatabaseId, Reject)>),
     /// Lists the rejected lines of a database, or of all if the name is empty. Core 0 only.
     Rejects {
         database: String,
@@ -112,7 +112,7 @@ pub enum CoreRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateWatch {
     /// An id chosen by the caller.
-    pub number: u32,
+    pub id: u32,
     pub database: String,
     pub retention_policy: String,
     /// `None` matches all measurements.
@@ -128,7 +128,7 @@ pub struct LateWatch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateMark {
     /// The id of the watch.
-    pub number: u32,
+    pub watch_id: u32,
     pub ranges: Vec<TimeRange>,
 }
 
@@ -136,7 +136,7 @@ pub struct LateMark {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderCount {
     /// "user:address", or the address.
-    pub who: String,
+    pub client: String,
     pub writes: u64,
     pub queries: u64,
 }
@@ -173,12 +173,12 @@ pub struct StatementExample {
     pub text: String,
     /// The request's retention policy; empty for the default.
     pub retention_policy: String,
-    pub took_ns: u64,
+    pub duration_ns: u64,
 }
 
 /// A node's recent metric samples and warnings, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Remembered {
+pub struct NodeHistory {
     /// Each sample's time in milliseconds and its values, as named by `stats::history`.
     pub samples: Vec<(i64, Vec<u64>)>,
     /// All retained warnings, regardless of the requested start time.
@@ -221,20 +221,20 @@ pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
     Fields(Result<Vec<FieldDefinition>, Error>),
     Done(Result<(), Error>),
-    Catalog(Result<CatalogReply, Error>),
+    Catalog(Result<SchemaQueryReply, Error>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
-    Debts(Option<Debts>),
-    HandedOn(Result<u64, Error>),
+    PendingReplication(Option<PendingReplication>),
+    ReReplicated(Result<u64, Error>),
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
     Late(Vec<LateMark>),
-    Ran(Result<(), String>),
+    ContinuousQueriesRun(Result<(), String>),
     Senders(Vec<SenderCount>),
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),
-    Remembered(Box<Remembered>),
+    History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
     File(Result<Vec<u8>, Error>),
@@ -247,17 +247,17 @@ impl CoreRequest {
             Self::Write { .. } => Priority::Ingest,
             Self::Catalog(_) | Self::ShardStats(_) => Priority::Query,
             Self::DropShards(_) | Self::File(_) => Priority::Background,
-            Self::Delete(_) | Self::HandOn { .. } => Priority::Ingest,
+            Self::Delete(_) | Self::ReReplicate { .. } => Priority::Ingest,
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::ForgetMeasurement { .. }
             | Self::Propose(_)
             | Self::Leader
             | Self::CatchUp
-            | Self::Install(_)
-            | Self::Debts
-            | Self::Follow(_)
-            | Self::Refuse(_)
+            | Self::InstallMetadata(_)
+            | Self::PendingReplication
+            | Self::UpdateProgress(_)
+            | Self::SetReadOnly(_)
             | Self::Adopt(_)
             | Self::Stats
             | Self::CheckWritable
@@ -269,14 +269,14 @@ impl CoreRequest {
             | Self::TaggedStats
             | Self::StatementStats
             | Self::WatchRejects(_)
-            | Self::Remembered { .. } => Priority::Control,
-            Self::KeepRejects(_) => Priority::Background,
+            | Self::History { .. } => Priority::Control,
+            Self::StoreRejects(_) => Priority::Background,
             Self::Rejects { .. } => Priority::Query,
         }
     }
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
-    pub fn is_question(&self) -> bool {
+    pub fn is_cancellable_read(&self) -> bool {
         matches!(self, Self::Catalog(_) | Self::ShardStats(_))
     }
 
@@ -287,17 +287,17 @@ impl CoreRequest {
             Self::Write { writes } => {
                 writes.iter().map(|write| write.batch.as_bytes().len() as u64 + 64).sum()
             }
-            Self::RegisterFields { asked, .. } => {
+            Self::RegisterFields { requested: asked, .. } => {
                 asked.iter().map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128).sum()
             }
             Self::Catalog(request) => request.budget_bytes.min(1 << 20),
             Self::File(request) => request.bytes(),
-            Self::KeepRejects(rejects) => {
+            Self::StoreRejects(rejects) => {
                 rejects.iter().map(|(_, reject)| reject.line.len() as u64 + 256).sum()
             }
             Self::Adopt(entries) => entries.iter().map(|entry| entry.body.len() as u64).sum(),
             _ => return None,
         };
-        Some(SMALL_BYTES + body)
+        Some(REQUEST_OVERHEAD_BYTES + body)
     }
 }

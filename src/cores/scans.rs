@@ -4,37 +4,37 @@ use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Runtime;
 
-use super::cancellation::{Cancelled, part};
-use super::{PulledScan, SCAN_PIECE_BYTES, ScanPiece};
+use super::cancellation::{CancelledWork, cancel_channel};
+use super::{PulledScan, SCAN_BATCH_BYTES, ScanBatch};
 
 /// Batches that a scan may produce ahead of its consumer.
-const PIECES_AHEAD: usize = 2;
+const BATCHES_AHEAD: usize = 2;
 
 /// The chunks of a scan on any core. Dropping the stream cancels the scan.
 pub struct ScanStream(Source);
 
 enum Source {
     Pulled(Box<dyn PulledScan>),
-    Sent(Sent),
+    Channel(ChannelSource),
 }
 
-struct Sent {
-    pieces: flume::Receiver<Result<ScanPiece>>,
+struct ChannelSource {
+    batches: flume::Receiver<Result<ScanBatch>>,
     chunks: std::vec::IntoIter<ScanChunk>,
     is_last: bool,
     peak_bytes: u64,
     /// Cancels the scan, which holds the receiver until it has stopped.
-    end: flume::Sender<()>,
-    cancelled: Cancelled,
+    cancel_sender: flume::Sender<()>,
+    cancelled: CancelledWork,
     runtime: Runtime,
     /// See [`ScanStream::expect_soon`].
-    is_soon: bool,
+    is_expected_soon: bool,
 }
 
-impl Drop for Sent {
+impl Drop for ChannelSource {
     fn drop(&mut self) {
         if !self.is_last {
-            self.cancelled.add(&self.end);
+            self.cancelled.add(&self.cancel_sender);
         }
     }
 }
@@ -46,29 +46,29 @@ impl ScanStream {
 
     /// Returns a stream, the sender for the scan's batches, and the scan's cancellation receiver. The scan
     /// must drop the receiver after it has released everything else.
-    pub(super) fn sent(
-        cancelled: &Cancelled,
+    pub(super) fn channel(
+        cancelled: &CancelledWork,
         runtime: &Runtime,
-    ) -> (Self, flume::Sender<Result<ScanPiece>>, flume::Receiver<()>) {
-        let (sender, pieces) = flume::bounded(PIECES_AHEAD);
-        let (end, cancel) = part();
-        let sent = Sent {
-            pieces,
+    ) -> (Self, flume::Sender<Result<ScanBatch>>, flume::Receiver<()>) {
+        let (sender, batches) = flume::bounded(BATCHES_AHEAD);
+        let (cancel_sender, cancel) = cancel_channel();
+        let source = ChannelSource {
+            batches,
             chunks: Vec::new().into_iter(),
             is_last: false,
             peak_bytes: 0,
-            end,
+            cancel_sender,
             cancelled: cancelled.clone(),
             runtime: runtime.clone(),
-            is_soon: false,
+            is_expected_soon: false,
         };
-        (Self(Source::Sent(sent)), sender, cancel)
+        (Self(Source::Channel(source)), sender, cancel)
     }
 
     /// Hints that the first batch will arrive soon and that this core has no other work for the query.
     pub(super) fn expect_soon(&mut self) {
-        if let Source::Sent(sent) = &mut self.0 {
-            sent.is_soon = true;
+        if let Source::Channel(source) = &mut self.0 {
+            source.is_expected_soon = true;
         }
     }
 
@@ -76,30 +76,30 @@ impl ScanStream {
     pub fn peak_bytes(&self) -> u64 {
         match &self.0 {
             Source::Pulled(scan) => scan.peak_bytes(),
-            Source::Sent(sent) => sent.peak_bytes,
+            Source::Channel(source) => source.peak_bytes,
         }
     }
 
     /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
-    pub async fn next_piece(&mut self) -> Result<ScanPiece> {
+    pub async fn next_batch(&mut self) -> Result<ScanBatch> {
         match &mut self.0 {
-            Source::Pulled(scan) => next_piece(&mut **scan).await,
-            Source::Sent(sent) => sent.next_piece().await,
+            Source::Pulled(scan) => next_batch(&mut **scan).await,
+            Source::Channel(source) => source.next_batch().await,
         }
     }
 
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
         match &mut self.0 {
             Source::Pulled(scan) => scan.next().await,
-            Source::Sent(sent) => sent.next().await,
+            Source::Channel(source) => source.next().await,
         }
     }
 }
 
 /// Collects the next batch of chunks from a scan.
-pub async fn next_piece(scan: &mut dyn PulledScan) -> Result<ScanPiece> {
+pub async fn next_batch(scan: &mut dyn PulledScan) -> Result<ScanBatch> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
-    while !is_last && bytes < SCAN_PIECE_BYTES {
+    while !is_last && bytes < SCAN_BATCH_BYTES {
         match scan.next().await? {
             Some(chunk) => {
                 bytes += chunk.bytes();
@@ -108,10 +108,10 @@ pub async fn next_piece(scan: &mut dyn PulledScan) -> Result<ScanPiece> {
             None => is_last = true,
         }
     }
-    Ok(ScanPiece { chunks, is_last, peak_bytes: scan.peak_bytes() })
+    Ok(ScanBatch { chunks, is_last, peak_bytes: scan.peak_bytes() })
 }
 
-impl Sent {
+impl ChannelSource {
     async fn next(&mut self) -> Result<Option<ScanChunk>> {
         loop {
             if let Some(chunk) = self.chunks.next() {
@@ -120,19 +120,19 @@ impl Sent {
             if self.is_last {
                 return Ok(None);
             }
-            self.chunks = self.next_piece().await?.chunks.into_iter();
+            self.chunks = self.next_batch().await?.chunks.into_iter();
         }
     }
 
-    async fn next_piece(&mut self) -> Result<ScanPiece> {
-        let piece = match std::mem::take(&mut self.is_soon) {
-            true => self.runtime.received_soon(&self.pieces).await,
-            false => self.pieces.recv_async().await.ok(),
+    async fn next_batch(&mut self) -> Result<ScanBatch> {
+        let batch = match std::mem::take(&mut self.is_expected_soon) {
+            true => self.runtime.recv_spinning(&self.batches).await,
+            false => self.batches.recv_async().await.ok(),
         };
         // A closed channel means that the core is gone and the process is exiting.
-        let piece = piece.ok_or(Error::Closed)??;
-        (self.is_last, self.peak_bytes) = (piece.is_last, piece.peak_bytes);
-        Ok(piece)
+        let batch = batch.ok_or(Error::Closed)??;
+        (self.is_last, self.peak_bytes) = (batch.is_last, batch.peak_bytes);
+        Ok(batch)
     }
 }
 
@@ -140,47 +140,47 @@ impl Sent {
 mod tests {
     use futures_lite::future::{block_on, poll_once};
 
-    use super::super::calls::tests::Tasks;
+    use super::super::calls::tests::TaskCollector;
     use super::*;
 
     fn runtime() -> Runtime {
-        Runtime::new(std::rc::Rc::new(Tasks::default()))
+        Runtime::new(std::rc::Rc::new(TaskCollector::default()))
     }
 
-    fn piece(is_last: bool) -> Result<ScanPiece> {
-        Ok(ScanPiece { chunks: Vec::new(), is_last, peak_bytes: 7 })
+    fn empty_batch(is_last: bool) -> Result<ScanBatch> {
+        Ok(ScanBatch { chunks: Vec::new(), is_last, peak_bytes: 7 })
     }
 
     #[test]
-    fn a_scan_that_is_given_up_is_told_and_waited_for_until_it_is_over() {
-        let cancelled = Cancelled::default();
-        block_on(cancelled.are_over());
-        let (stream, sender, cancel) = ScanStream::sent(&cancelled, &runtime());
-        sender.send(piece(false)).unwrap();
+    fn dropped_stream_cancels_scan_and_is_awaited() {
+        let cancelled = CancelledWork::default();
+        block_on(cancelled.wait_stopped());
+        let (stream, sender, cancel) = ScanStream::channel(&cancelled, &runtime());
+        sender.send(empty_batch(false)).unwrap();
         assert!(block_on(poll_once(cancel.recv_async())).is_none());
         drop(stream);
         assert!(sender.is_disconnected(), "buffered batches must be dropped");
         assert!(block_on(poll_once(cancel.recv_async())).is_some(), "the scan must see the cancellation");
-        assert_eq!(block_on(poll_once(cancelled.are_over())), None, "the scan may still hold memory");
+        assert_eq!(block_on(poll_once(cancelled.wait_stopped())), None, "the scan may still hold memory");
         drop(cancel);
-        block_on(cancelled.are_over());
+        block_on(cancelled.wait_stopped());
         assert!(cancelled.is_empty());
     }
 
     #[test]
-    fn a_scan_that_came_to_its_end_or_failed_is_not_waited_for() {
-        let cancelled = Cancelled::default();
-        let (mut stream, sender, _cancel) = ScanStream::sent(&cancelled, &runtime());
-        sender.send(piece(true)).unwrap();
+    fn finished_or_failed_scan_is_not_awaited() {
+        let cancelled = CancelledWork::default();
+        let (mut stream, sender, _cancel) = ScanStream::channel(&cancelled, &runtime());
+        sender.send(empty_batch(true)).unwrap();
         assert!(block_on(stream.next()).unwrap().is_none());
         assert_eq!(stream.peak_bytes(), 7);
         drop(stream);
         assert!(cancelled.is_empty());
-        let (mut stream, sender, cancel) = ScanStream::sent(&cancelled, &runtime());
+        let (mut stream, sender, cancel) = ScanStream::channel(&cancelled, &runtime());
         sender.send(Err(Error::Cancelled)).unwrap();
         drop((sender, cancel));
         assert!(block_on(stream.next()).is_err());
         drop(stream);
-        block_on(cancelled.are_over());
+        block_on(cancelled.wait_stopped());
     }
 }

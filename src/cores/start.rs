@@ -13,30 +13,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Damage, Progress, ReplayReport};
+use tidemark_engine::journal::{Corruption, Progress, ReplayReport};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::pool::PoolLimits;
 use tidemark_engine::store::{
     ForeignEntry, LiveShards, Placement, RemovalNotice, ReplayedWal, Store, StoreOptions,
 };
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Data, MetaStore, View};
+use tidemark_meta::{ClusterMeta, MetaStore, View};
 use tidemark_net::socket::uring::Accepted;
 use tidemark_runtime::{Gauges, Priority, Runtime};
 
-use super::placement::registrar_of;
-use super::serve::{NodeServices, Server, background, drain, follow_catalogue, spread_refusal};
-use super::{CoreRequest, Cores, Lag, MeshEnd};
+use super::placement::type_authority_core;
+use super::serve::{NodeServices, Server, background, drain, follow_metadata, propagate_read_only};
+use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
 
 /// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {
-    pub end: MeshEnd,
+    pub endpoint: MeshEndpoint,
     pub write_timeout: Duration,
     pub store: StoreSetup,
     /// Distributes the initial metadata from core 0 to all cores.
-    pub catalogue: CatalogueExchange,
-    pub checkpoint: Checkpoint,
-    pub replayed: ReplayGauges,
+    pub metadata: MetadataExchange,
+    pub barrier: StartupBarrier,
+    pub replay_progress: ReplayGauges,
 }
 
 /// WAL replay progress in bytes per core, reported by the control thread.
@@ -52,11 +52,11 @@ impl ReplayGauges {
     }
 
     /// Returns the progress callback for one core's store.
-    fn of_core(self, core: usize) -> impl Fn(u64, Progress) {
-        let told = RefCell::new(hashbrown::HashMap::<u64, (u64, u64)>::new());
+    fn callback_for(self, core: usize) -> impl Fn(u64, Progress) {
+        let reported = RefCell::new(hashbrown::HashMap::<u64, (u64, u64)>::new());
         move |wal_id, progress| {
-            let mut told = told.borrow_mut();
-            let (read, total) = told.entry(wal_id).or_default();
+            let mut reported = reported.borrow_mut();
+            let (read, total) = reported.entry(wal_id).or_default();
             self.read.add(core, progress.bytes_read as i64 - *read as i64);
             self.total.add(core, progress.bytes_total as i64 - *total as i64);
             (*read, *total) = (progress.bytes_read, progress.bytes_total);
@@ -66,17 +66,17 @@ impl ReplayGauges {
 
 /// The initial state of every core of the node.
 #[derive(Clone)]
-pub struct Beginning {
+pub struct InitialState {
     pub node: NodeId,
-    pub data: Arc<Data>,
+    pub data: Arc<ClusterMeta>,
     /// Whether `data` is known to be the latest metadata. Shards are never removed based on stale metadata.
     pub is_current: bool,
 }
 
 /// The channels that distribute the [`InitialState`].
-pub struct CatalogueExchange {
-    pub senders: Vec<flume::Sender<Beginning>>,
-    pub receiver: flume::Receiver<Beginning>,
+pub struct MetadataExchange {
+    pub senders: Vec<flume::Sender<InitialState>>,
+    pub receiver: flume::Receiver<InitialState>,
 }
 
 /// The store options that do not depend on cluster metadata.
@@ -101,47 +101,48 @@ pub struct StoreSetup {
 }
 
 /// A barrier at which each core waits for all others.
-pub struct Checkpoint {
+pub struct StartupBarrier {
     arrived: flume::Sender<Result<usize, String>>,
-    go: flume::Receiver<()>,
+    release: flume::Receiver<()>,
 }
 
 /// The control thread's side of [`StartupBarrier`].
-pub struct Gate {
+pub struct BarrierController {
     arrivals: flume::Receiver<Result<usize, String>>,
-    go: Vec<flume::Sender<()>>,
+    release: Vec<flume::Sender<()>>,
 }
 
 /// Creates the controller and one barrier handle per core.
-pub fn checkpoints(cores: usize) -> (Gate, Vec<Checkpoint>) {
+pub fn startup_barriers(cores: usize) -> (BarrierController, Vec<StartupBarrier>) {
     let (arrived, arrivals) = flume::unbounded();
-    let (go, waiting): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-    let checkpoints = waiting.into_iter().map(|go| Checkpoint { arrived: arrived.clone(), go }).collect();
-    (Gate { arrivals, go }, checkpoints)
+    let (release, waiting): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
+    let barriers =
+        waiting.into_iter().map(|release| StartupBarrier { arrived: arrived.clone(), release }).collect();
+    (BarrierController { arrivals, release }, barriers)
 }
 
-impl Gate {
+impl BarrierController {
     /// Waits for all cores to arrive, then releases them. Returns the error of a core that failed first.
-    pub async fn open_once(&self) -> Result<(), String> {
-        for _ in &self.go {
+    pub async fn release_all(&self) -> Result<(), String> {
+        for _ in &self.release {
             self.arrivals.recv_async().await.map_err(|_| "a core exited unexpectedly".to_owned())??;
         }
-        for go in &self.go {
-            go.send(()).map_err(|_| "a core exited unexpectedly".to_owned())?;
+        for release in &self.release {
+            release.send(()).map_err(|_| "a core exited unexpectedly".to_owned())?;
         }
         Ok(())
     }
 }
 
-impl Checkpoint {
+impl StartupBarrier {
     /// Waits for all other cores. Fails if one of them has exited.
-    pub async fn pass(&self, core: usize) -> Result<()> {
+    pub async fn wait(&self, core: usize) -> Result<()> {
         self.arrived.send(Ok(core)).map_err(|_| Error::Closed)?;
-        self.go.recv_async().await.map_err(|_| Error::Closed)
+        self.release.recv_async().await.map_err(|_| Error::Closed)
     }
 
     /// Returns a callback that reports this core's failure to the control thread.
-    pub fn failed(&self) -> impl FnOnce(&str) + use<> {
+    pub fn failure_reporter(&self) -> impl FnOnce(&str) + use<> {
         let arrived = self.arrived.clone();
         move |error| {
             let _ = arrived.send(Err(error.to_owned()));
@@ -156,7 +157,7 @@ pub struct Core<D: Disk> {
     runtime: Runtime,
     /// Connections transferred from other cores.
     pub connections: flume::Receiver<Accepted>,
-    pub checkpoint: Checkpoint,
+    pub barrier: StartupBarrier,
     commit_ended: flume::Receiver<()>,
 }
 
@@ -166,36 +167,43 @@ pub async fn open<D: Disk>(
     runtime: Runtime,
     disk: D,
     setup: CoreSetup,
-    first: Option<(MetaStore, Beginning)>,
+    bootstrap: Option<(MetaStore, InitialState)>,
     services: Rc<dyn NodeServices>,
 ) -> Result<Core<D>> {
-    let CoreSetup { end, write_timeout, store: store_setup, catalogue, checkpoint, replayed } = setup;
-    if let Some((_, beginning)) = &first {
-        for sender in &catalogue.senders {
-            let _ = sender.send(beginning.clone());
+    let CoreSetup {
+        endpoint,
+        write_timeout,
+        store: store_setup,
+        metadata,
+        barrier: checkpoint,
+        replay_progress,
+    } = setup;
+    if let Some((_, initial)) = &bootstrap {
+        for sender in &metadata.senders {
+            let _ = sender.send(initial.clone());
         }
     }
-    let Beginning { node, data, is_current } =
-        catalogue.receiver.recv_async().await.map_err(|_| Error::Closed)?;
+    let InitialState { node, data, is_current } =
+        metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&data));
-    let cores = Cores::new(&end, runtime.clone(), view, node.0, write_timeout);
+    let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
     let mut options = store_options(&cores, &data, store_setup);
     if data.nodes.len() > 1 {
-        options.mark = 0;
+        options.watermark = 0;
         // Assume that this node is stale until its peers report which writes it missed.
-        cores.set_lag(Lag {
+        cores.set_cluster_progress(ClusterProgress {
             behind: vec![node],
-            returning: vec![node],
+            recovering: vec![node],
             valid_until_ns: Some(0),
-            ..Lag::default()
+            ..ClusterProgress::default()
         });
     }
-    options.on_replay = Rc::new(replayed.of_core(end.core));
+    options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
     let (store, foreign) = Store::open(disk, options).await?;
-    cores.see_clock(store.replayed_clock());
+    cores.observe_timestamp(store.replayed_clock());
     cores.0.replayed_clock.set(store.replayed_clock());
     log_replays(&store);
-    log_field_damages(&store);
+    log_field_corruption(&store);
 
     let (commit_end, commit_ended) = flume::bounded(1);
     let committing = store.clone();
@@ -203,27 +211,27 @@ pub async fn open<D: Disk>(
         committing.commit_loop().await;
         let _ = commit_end.send(());
     });
-    let meta = first.map(|(meta, _)| meta);
+    let meta = bootstrap.map(|(meta, _)| meta);
     let server = Rc::new(Server::new(store.clone(), cores.clone(), meta.clone(), services));
-    server.follow_owners(&data);
-    assert!(cores.0.local.set(Rc::new(Rc::clone(&server))).is_ok(), "BUG: a core opened twice");
+    server.update_joining_shards(&data);
+    assert!(cores.0.handler.set(Rc::new(Rc::clone(&server))).is_ok(), "BUG: a core opened twice");
     if let Some(meta) = meta {
-        runtime.spawn(Priority::Control, follow_catalogue(Rc::clone(&server), meta.applied()));
+        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta.updates()));
     }
-    let (handed, connections) = flume::unbounded();
-    runtime.spawn(Priority::Control, drain(end.receiver, server, runtime.clone(), handed));
+    let (connection_sender, connections) = flume::unbounded();
+    runtime.spawn(Priority::Control, drain(endpoint.receiver, server, runtime.clone(), connection_sender));
 
     // Once all cores drain their mailboxes, WAL entries can be forwarded between them.
-    checkpoint.pass(end.core).await?;
+    checkpoint.wait(endpoint.core).await?;
     deliver_foreign(&cores, &store, foreign).await?;
     if is_current {
         sweep(&store, &data, NodeId(cores.node())).await?;
     }
-    checkpoint.pass(end.core).await?;
+    checkpoint.wait(endpoint.core).await?;
 
     runtime.spawn(Priority::Background, background(store.clone(), runtime.clone()));
-    runtime.spawn(Priority::Control, spread_refusal(store.clone(), cores.clone()));
-    Ok(Core { cores, store, runtime, connections, checkpoint, commit_ended })
+    runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
+    Ok(Core { cores, store, runtime, connections, barrier: checkpoint, commit_ended })
 }
 
 impl<D: Disk> Core<D> {
@@ -233,15 +241,15 @@ impl<D: Disk> Core<D> {
     }
 
     /// Shuts the core down (step 4). All writers must have stopped.
-    pub async fn close(self, time_max: Duration) -> Result<()> {
-        let closed = self.runtime.timeout(time_max, self.store.close(true)).await;
-        let _ = self.runtime.timeout(time_max, self.commit_ended.recv_async()).await;
+    pub async fn close(self, timeout: Duration) -> Result<()> {
+        let closed = self.runtime.timeout(timeout, self.store.close(true)).await;
+        let _ = self.runtime.timeout(timeout, self.commit_ended.recv_async()).await;
         // A timeout loses no data, because the next startup replays the WAL.
         closed.unwrap_or(Ok(()))
     }
 }
 
-fn store_options(cores: &Cores, data: &Data, setup: StoreSetup) -> StoreOptions {
+fn store_options(cores: &Cores, data: &ClusterMeta, setup: StoreSetup) -> StoreOptions {
     let placements = cores.placements(data);
     let (this, count, last_shard) = (cores.this(), cores.count(), ShardId(data.last_shard_id));
     let shards = data
@@ -262,7 +270,7 @@ fn store_options(cores: &Cores, data: &Data, setup: StoreSetup) -> StoreOptions 
             None if shard.shard > last_shard => Placement::Unknown,
             None => Placement::Gone,
         }),
-        is_registrar: Rc::new(move |group| registrar_of(group, count) == this),
+        is_type_authority: Rc::new(move |group| type_authority_core(group, count) == this),
         cache_snapshot_bytes: setup.cache_snapshot_bytes,
         cache_cold_ns: setup.cache_cold_ns,
         full_cold_ns: setup.full_cold_ns,
@@ -284,8 +292,8 @@ async fn deliver_foreign<D: Disk>(cores: &Cores, store: &Store<D>, foreign: Vec<
     for entry in foreign {
         // If the metadata does not know the shard yet, any core can hold its rows, provided all choose the
         // same one.
-        let any = || (entry.shard.shard.0 % cores.count() as u64) as usize;
-        let core = placements.get(&entry.shard.shard).copied().unwrap_or_else(any);
+        let fallback = || (entry.shard.shard.0 % cores.count() as u64) as usize;
+        let core = placements.get(&entry.shard.shard).copied().unwrap_or_else(fallback);
         by_core[core].push(entry);
     }
     for (core, entries) in by_core.into_iter().enumerate() {
@@ -295,14 +303,14 @@ async fn deliver_foreign<D: Disk>(cores: &Cores, store: &Store<D>, foreign: Vec<
                 entries = entries.len(),
                 "forwarding WAL entries to the core that owns their shards"
             );
-            cores.ask(core, CoreRequest::Adopt(entries)).await?;
+            cores.execute(core, CoreRequest::Adopt(entries)).await?;
         }
     }
     store.release_foreign().await
 }
 
 /// Removes the remains of shards that were dropped or that `node` no longer owns.
-async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<()> {
+async fn sweep<D: Disk>(store: &Store<D>, data: &ClusterMeta, node: NodeId) -> Result<()> {
     if data.databases.is_empty() || data.node(node).is_none() {
         if store.has_data().await? {
             tracing::error!(
@@ -343,7 +351,13 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<(
 /// writes were lost.
 fn log_replays<D: Disk>(store: &Store<D>) {
     for ReplayedWal { wal_id, report } in store.replays() {
-        let ReplayReport { damages, damages_unlisted, torn, records, segments } = report;
+        let ReplayReport {
+            corruptions: damages,
+            corruptions_unlisted: damages_unlisted,
+            torn_tail: torn,
+            records,
+            segments,
+        } = report;
         tracing::info!(wal_id, records, segments, "replayed WAL");
         if let Some((file, offset)) = torn {
             tracing::info!(
@@ -353,7 +367,7 @@ fn log_replays<D: Disk>(store: &Store<D>) {
                  stopped and was not acknowledged"
             );
         }
-        for Damage { file, offset, sequences, what } in damages {
+        for Corruption { file, offset, sequences, reason: what } in damages {
             let lost = sequences.end.saturating_sub(sequences.start);
             tracing::error!(file, offset, what, lost, "WAL is corrupt; acknowledged writes were lost");
         }
@@ -378,8 +392,8 @@ pub fn log_removal_notice(notice: RemovalNotice) {
 }
 
 /// Logs corruption in the field type journal. The affected fields may be registered again with other types.
-pub fn log_field_damages<D: Disk>(store: &Store<D>) {
-    for Damage { file, offset, what, .. } in store.take_damages() {
+pub fn log_field_corruption<D: Disk>(store: &Store<D>) {
+    for Corruption { file, offset, reason: what, .. } in store.take_field_corruptions() {
         tracing::error!(file, offset, what, "field type journal is corrupt; some field types were lost");
     }
 }

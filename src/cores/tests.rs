@@ -7,24 +7,24 @@ use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_engine::store::{EntryKind, ForeignEntry};
 use tidemark_meta::Command;
 
-use super::calls::tests::Tasks;
+use super::calls::tests::TaskCollector;
 use super::*;
 
 /// A handler that blocks each request until `resumed` receives a message.
-struct Slow {
-    goes_on: flume::Receiver<()>,
+struct BlockedHandler {
+    resumed: flume::Receiver<()>,
     is_done: Rc<Cell<bool>>,
 }
 
-impl Local for Slow {
+impl RequestHandler for BlockedHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
         Rc::default()
     }
 
     fn serve(&self, _: CoreRequest) -> LocalFuture<CoreReply> {
-        let (goes_on, is_done) = (self.goes_on.clone(), Rc::clone(&self.is_done));
+        let (resumed, is_done) = (self.resumed.clone(), Rc::clone(&self.is_done));
         Box::pin(async move {
-            let _ = goes_on.recv_async().await;
+            let _ = resumed.recv_async().await;
             is_done.set(true);
             CoreReply::Done(Ok(()))
         })
@@ -37,7 +37,7 @@ impl Local for Slow {
     fn send_scan(
         &self,
         _: ScanRequest,
-        _: flume::Sender<Result<ScanPiece>>,
+        _: flume::Sender<Result<ScanBatch>>,
         _: flume::Receiver<()>,
     ) -> LocalFuture<()> {
         Box::pin(pending())
@@ -45,15 +45,15 @@ impl Local for Slow {
 }
 
 /// Returns the handle of core 0 and the mailbox of core 1.
-fn first_of_two(tasks: &Rc<Tasks>) -> (Cores, flume::Receiver<Message>) {
-    let mut ends = MeshEnd::of_all(2);
-    let other = ends.pop().expect("two cores").receiver;
+fn first_of_two(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
+    let mut endpoints = MeshEndpoint::create_all(2);
+    let other = endpoints.pop().expect("two cores").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
-    (Cores::new(&ends[0], runtime, View::default(), 1, Duration::from_secs(10)), other)
+    (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other)
 }
 
 /// Returns a request that needs about `bytes` of mailbox credit.
-fn data_of(bytes: u64) -> CoreRequest {
+fn request_of_size(bytes: u64) -> CoreRequest {
     let shard = ShardRef { shard: ShardId(1), group: ShardGroupId(1) };
     CoreRequest::Adopt(vec![ForeignEntry {
         shard,
@@ -65,46 +65,46 @@ fn data_of(bytes: u64) -> CoreRequest {
 }
 
 #[test]
-fn a_change_on_the_own_core_runs_to_its_end_without_its_asker() {
-    let tasks = Rc::new(Tasks::default());
+fn local_mutation_completes_after_caller_is_dropped() {
+    let tasks = Rc::new(TaskCollector::default());
     let (cores, _other) = first_of_two(&tasks);
-    let (go_on, goes_on) = flume::bounded(1);
+    let (resume, resumed) = flume::bounded(1);
     let is_done = Rc::new(Cell::new(false));
-    let _ = cores.0.local.set(Rc::new(Slow { goes_on, is_done: Rc::clone(&is_done) }));
-    let mut asking = Box::pin(cores.call(0, CoreRequest::Propose(Command::Found { cluster_id: 1 })));
-    assert!(block_on(poll_once(&mut asking)).is_none());
-    drop(asking);
-    go_on.send(()).expect("the request is waiting");
+    let _ = cores.0.handler.set(Rc::new(BlockedHandler { resumed, is_done: Rc::clone(&is_done) }));
+    let mut call = Box::pin(cores.call(0, CoreRequest::Propose(Command::Bootstrap { cluster_id: 1 })));
+    assert!(block_on(poll_once(&mut call)).is_none());
+    drop(call);
+    resume.send(()).expect("the request is waiting");
     let rest = tasks.take().pop().expect("the unfinished request was spawned as a task");
     block_on(rest);
     assert!(is_done.get());
 }
 
 #[test]
-fn a_word_about_the_catalogue_passes_writes_that_wait_for_room() {
-    let tasks = Rc::new(Tasks::default());
+fn control_requests_bypass_a_full_mailbox() {
+    let tasks = Rc::new(TaskCollector::default());
     let (cores, other) = first_of_two(&tasks);
-    let mut writing = Box::pin(cores.call(1, data_of(PAIR_BYTES_MAX)));
+    let mut writing = Box::pin(cores.call(1, request_of_size(PAIR_BYTES_MAX)));
     assert!(block_on(poll_once(&mut writing)).is_none());
     assert_eq!(other.drain().count(), 1);
     for small in [
-        CoreRequest::Install(Arc::default()),
-        CoreRequest::Refuse(Error::Closed),
+        CoreRequest::InstallMetadata(Arc::default()),
+        CoreRequest::SetReadOnly(Error::Closed),
         CoreRequest::DropShards(Vec::new()),
-        CoreRequest::RegisterFields { group: ShardGroupId(1), asked: Vec::new() },
+        CoreRequest::RegisterFields { group: ShardGroupId(1), requested: Vec::new() },
     ] {
-        let mut asking = Box::pin(cores.call(1, small));
-        assert!(block_on(poll_once(&mut asking)).is_none());
+        let mut call = Box::pin(cores.call(1, small));
+        assert!(block_on(poll_once(&mut call)).is_none());
         assert_eq!(other.drain().count(), 1, "the request must be delivered immediately");
     }
 }
 
 #[test]
-fn a_small_write_does_not_pass_a_large_one_that_waits_for_room() {
-    let tasks = Rc::new(Tasks::default());
+fn small_write_does_not_overtake_a_waiting_large_one() {
+    let tasks = Rc::new(TaskCollector::default());
     let (cores, other) = first_of_two(&tasks);
     let mut writes: Vec<_> = [PAIR_BYTES_MAX / 2, PAIR_BYTES_MAX, 100]
-        .map(|bytes| Box::pin(cores.call(1, data_of(bytes))))
+        .map(|bytes| Box::pin(cores.call(1, request_of_size(bytes))))
         .into_iter()
         .collect();
     for write in &mut writes {

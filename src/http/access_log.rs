@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use http::Response;
 use http::header::{self, HeaderName};
 use tidemark_influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
-use tidemark_net::http1::{Answer, answer_length};
+use tidemark_net::http1::{ResponseBody, response_length};
 
 use super::parameters::decode;
 use super::{Head, Parameters};
@@ -27,23 +27,23 @@ impl AccessLog {
         &self,
         config: &tidemark_config::Http,
         head: &Head,
-        reply: &Response<Answer>,
+        reply: &Response<ResponseBody>,
         now_ns: i64,
-        took_ns: u64,
+        elapsed_ns: u64,
     ) {
         let status = reply.status().as_u16();
         if config.suppress_write_log && status < 300 && head.parts.uri.path().ends_with("/write") {
             return;
         }
-        if !passes(&self.filters, status) {
+        if !matches_filters(&self.filters, status) {
             return;
         }
-        let _ = self.lines.try_send(line(head, reply, now_ns, took_ns));
+        let _ = self.lines.try_send(format_line(head, reply, now_ns, elapsed_ns));
     }
 }
 
 /// Returns whether `status` passes the filters. "4xx", "40x" and "404" all match 404.
-fn passes(filters: &[String], status: u16) -> bool {
+fn matches_filters(filters: &[String], status: u16) -> bool {
     let status = status.to_string();
     filters.is_empty()
         || filters.iter().any(|filter| {
@@ -55,7 +55,7 @@ fn passes(filters: &[String], status: u16) -> bool {
         })
 }
 
-fn line(head: &Head, reply: &Response<Answer>, now_ns: i64, took_ns: u64) -> String {
+fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed_ns: u64) -> String {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { one_line(text) };
     let user = match head.parameters.get("u") {
         "" => super::auth::basic_user(&head.parts.headers).unwrap_or_default(),
@@ -67,25 +67,25 @@ fn line(head: &Head, reply: &Response<Answer>, now_ns: i64, took_ns: u64) -> Str
     let binds_secret = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
     let mut line = format!(
         "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
-        from(head),
+        client_addresses(head),
         or_dash(&user),
         head.parts.method,
-        target(head.parts.uri.path(), &head.parameters, binds_secret),
+        format_target(head.parts.uri.path(), &head.parameters, binds_secret),
         head.parts.version,
-        head.form.get().map(|fields| form(fields, binds_secret)).unwrap_or_default(),
+        head.form.get().map(|fields| format_form(fields, binds_secret)).unwrap_or_default(),
         reply.status().as_u16(),
-        answer_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
+        response_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
         or_dash(&referer(head.header(header::REFERER))),
         or_dash(head.header(header::USER_AGENT)),
         head.request_id.to_str().unwrap_or("-"),
-        took_ns / 1000,
+        elapsed_ns / 1000,
     );
     line.push('\n');
     line
 }
 
 /// Returns the `X-Forwarded-For` hosts, followed by the peer's address.
-fn from(head: &Head) -> String {
+fn client_addresses(head: &Head) -> String {
     match head.header(HeaderName::from_static("x-forwarded-for")) {
         "" => head.peer.to_string(),
         hosts => format!("{},{}", one_line(hosts).replace(' ', ""), head.peer),
@@ -93,31 +93,36 @@ fn from(head: &Head) -> String {
 }
 
 /// Formats the fields of a form with passwords redacted.
-fn form(parameters: &Parameters, binds_secret: bool) -> String {
+fn format_form(parameters: &Parameters, binds_secret: bool) -> String {
     let fields = parameters.iter().map(|(name, value)| {
-        format!("'{}': '{}'", one_line(name), one_line(&shown(name, value, binds_secret)))
+        format!("'{}': '{}'", one_line(name), one_line(&loggable_value(name, value, binds_secret)))
     });
     format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
 /// Returns a parameter's value, redacted and truncated for logging.
-fn shown(name: &str, value: &str, binds_secret: bool) -> String {
-    let mut shown = match name {
+fn loggable_value(name: &str, value: &str, binds_secret: bool) -> String {
+    let mut logged = match name {
         "p" => REDACTED.to_owned(),
         "params" if binds_secret => REDACTED.to_owned(),
         "q" => redact_passwords(value),
         _ => value.to_owned(),
     };
-    truncate(&mut shown);
-    shown
+    truncate(&mut logged);
+    logged
 }
 
 /// Formats the path and parameters with passwords redacted.
-fn target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
+fn format_target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
     let mut text = path.to_owned();
     let mut separator = '?';
     for (name, value) in parameters.iter() {
-        let _ = write!(text, "{separator}{}={}", encode(name), encode(&shown(name, value, binds_secret)));
+        let _ = write!(
+            text,
+            "{separator}{}={}",
+            encode(name),
+            encode(&loggable_value(name, value, binds_secret))
+        );
         separator = '&';
     }
     truncate(&mut text);
@@ -134,7 +139,8 @@ fn referer(url: &str) -> String {
         let pair = part.trim_end_matches(SEPARATORS);
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = decode(value);
-        let is_public = shown(&decode(name), &value, binds_secret) == value && redact_url(&value) == value;
+        let is_public =
+            loggable_value(&decode(name), &value, binds_secret) == value && redact_url(&value) == value;
         if is_public || value.is_empty() {
             text.push_str(part);
         } else {
@@ -178,20 +184,23 @@ mod tests {
     #[test]
     fn passwords_never_reach_the_log() {
         let parameters = Parameters::parse("u=me&p=secret&db=x y");
-        assert_eq!(target("/query", &parameters, false), "/query?u=me&p=%5BREDACTED%5D&db=x+y");
+        assert_eq!(format_target("/query", &parameters, false), "/query?u=me&p=%5BREDACTED%5D&db=x+y");
         let parameters = Parameters::parse("p=secret&q=SET+PASSWORD+FOR+a+%3D+'x'");
-        assert_eq!(form(&parameters, false), " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}");
+        assert_eq!(
+            format_form(&parameters, false),
+            " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}"
+        );
     }
 
     #[test]
-    fn filters_choose_statuses() {
+    fn filters_select_statuses() {
         let filters = ["4xx".to_owned(), "50X".to_owned()];
         assert!(
-            passes(&filters, 404)
-                && passes(&filters, 503)
-                && !passes(&filters, 204)
-                && !passes(&filters, 510)
+            matches_filters(&filters, 404)
+                && matches_filters(&filters, 503)
+                && !matches_filters(&filters, 204)
+                && !matches_filters(&filters, 510)
         );
-        assert!(passes(&[], 200));
+        assert!(matches_filters(&[], 200));
     }
 }

@@ -13,7 +13,7 @@ use tidemark_meta::UserInfo;
 
 use super::origin::is_forwarded;
 use super::{Head, Http, Parameters};
-use crate::auth::credentials::Denied;
+use crate::auth::credentials::AuthError;
 use crate::error::ApiError;
 
 /// Minimum length of the bearer token secret. HS256 requires it, because shorter secrets can be guessed.
@@ -21,8 +21,8 @@ const SECRET_BYTES_MIN: usize = 32;
 
 /// The credentials supplied with a request.
 #[derive(Debug, PartialEq, Eq)]
-enum Given {
-    Nothing,
+enum RequestCredentials {
+    Missing,
     Password { user: String, password: String },
     Bearer(String),
 }
@@ -67,17 +67,21 @@ impl Http {
         if !self.config.http.auth_enabled || !data.has_admin() {
             return Ok(None);
         }
-        match given(head, parameters) {
-            Given::Nothing => Err(ApiError::unauthorized("unable to parse authentication credentials")),
-            Given::Password { user, password } => {
+        match request_credentials(head, parameters) {
+            RequestCredentials::Missing => {
+                Err(ApiError::unauthorized("unable to parse authentication credentials"))
+            }
+            RequestCredentials::Password { user, password } => {
                 let checked = self.credentials.check(&self.cores, &user, password).await;
                 checked.map(Some).map_err(|denied| match denied {
-                    Denied::Busy => ApiError::overload(denied.to_string()),
-                    Denied::NoUser | Denied::Wrong => ApiError::unauthorized(denied.to_string()),
+                    AuthError::Busy => ApiError::overload(denied.to_string()),
+                    AuthError::NoUser | AuthError::InvalidCredentials => {
+                        ApiError::unauthorized(denied.to_string())
+                    }
                 })
             }
-            Given::Bearer(token) => {
-                let name = self.bearer(&token).map_err(ApiError::unauthorized)?;
+            RequestCredentials::Bearer(token) => {
+                let name = self.verify_bearer_token(&token).map_err(ApiError::unauthorized)?;
                 let user = data.user(&name).ok_or_else(|| ApiError::unauthorized("user not found"))?;
                 Ok(Some(user.clone()))
             }
@@ -87,8 +91,8 @@ impl Http {
     /// Authorizes access to the debug endpoints for administrators and, unless `pprof-auth-enabled` is set,
     /// local clients.
     pub(crate) async fn authorize_debug(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
-        let is_here = head.peer.is_local() && !is_forwarded(&head.parts.headers);
-        if !self.config.http.auth_enabled || (!self.config.http.pprof_auth_enabled && is_here) {
+        let is_local = head.peer.is_local() && !is_forwarded(&head.parts.headers);
+        if !self.config.http.auth_enabled || (!self.config.http.pprof_auth_enabled && is_local) {
             return Ok(());
         }
         self.authorize_admin(head).await
@@ -106,7 +110,7 @@ impl Http {
     }
 
     /// Verifies a bearer token's signature and expiry, and returns its username.
-    fn bearer(&self, token: &str) -> Result<String, String> {
+    fn verify_bearer_token(&self, token: &str) -> Result<String, String> {
         let secret = &self.config.http.shared_secret;
         if secret.len() < SECRET_BYTES_MIN {
             return Err("bearer auth disabled".to_owned());
@@ -139,10 +143,10 @@ impl Http {
 }
 
 /// Extracts credentials in InfluxDB's order: parameters first, then the header.
-fn given(head: &Head, parameters: &Parameters) -> Given {
+fn request_credentials(head: &Head, parameters: &Parameters) -> RequestCredentials {
     let (user, password) = (parameters.get("u"), parameters.get("p"));
     if !user.is_empty() && !password.is_empty() {
-        return Given::Password { user: user.to_owned(), password: password.to_owned() };
+        return RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() };
     }
     from_header(&head.parts.headers)
 }
@@ -153,24 +157,26 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
     Some(value.split_once(' ').unwrap_or((value, "")))
 }
 
-fn from_header(headers: &HeaderMap) -> Given {
-    let Some((scheme, rest)) = authorization(headers) else { return Given::Nothing };
+fn from_header(headers: &HeaderMap) -> RequestCredentials {
+    let Some((scheme, rest)) = authorization(headers) else { return RequestCredentials::Missing };
     let pair = match scheme.to_ascii_lowercase().as_str() {
-        "bearer" => return Given::Bearer(rest.trim().to_owned()),
+        "bearer" => return RequestCredentials::Bearer(rest.trim().to_owned()),
         "token" => Some(rest.to_owned()),
         "basic" => decode_base64(rest.trim()).and_then(|bytes| String::from_utf8(bytes).ok()),
         _ => None,
     };
     match pair.as_deref().and_then(|pair| pair.split_once(':')) {
-        Some((user, password)) => Given::Password { user: user.to_owned(), password: password.to_owned() },
-        None => Given::Nothing,
+        Some((user, password)) => {
+            RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() }
+        }
+        None => RequestCredentials::Missing,
     }
 }
 
 /// Returns the username in a Basic or Token header, for logging.
 pub(crate) fn basic_user(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
-        Given::Password { user, .. } => Some(user),
+        RequestCredentials::Password { user, .. } => Some(user),
         _ => None,
     }
 }
@@ -204,22 +210,24 @@ mod tests {
 
     use super::*;
 
-    fn check(header: &str, want: Given) {
+    fn check(header: &str, want: RequestCredentials) {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
         assert_eq!(from_header(&headers), want, "{header}");
     }
 
     #[test]
-    fn each_scheme_gives_its_credentials() {
-        let password =
-            |user: &str, password: &str| Given::Password { user: user.into(), password: password.into() };
+    fn credentials_are_parsed_for_each_scheme() {
+        let password = |user: &str, password: &str| RequestCredentials::Password {
+            user: user.into(),
+            password: password.into(),
+        };
         check("Basic dXNlcjpwYTpzcw==", password("user", "pa:ss"));
         check("basic dTo=", password("u", ""));
         check("Token me:secret", password("me", "secret"));
-        check("Bearer abc.def.ghi", Given::Bearer("abc.def.ghi".into()));
-        check("Basic ###", Given::Nothing);
-        check("Digest x", Given::Nothing);
-        check("Token me", Given::Nothing);
+        check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi".into()));
+        check("Basic ###", RequestCredentials::Missing);
+        check("Digest x", RequestCredentials::Missing);
+        check("Token me", RequestCredentials::Missing);
     }
 }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use http::Response;
-use tidemark_net::http1::Answer;
+use tidemark_net::http1::ResponseBody;
 
 use super::{Head, Http, reply};
 use crate::error::ApiError;
@@ -14,7 +14,7 @@ impl Http {
     pub(crate) async fn process_continuous_queries(
         self: &Rc<Self>,
         head: &Head,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         self.authorize_admin(head).await?;
         self.authorize_site(head, &head.parameters, self.config.http.auth_enabled)?;
         if !self.config.continuous_queries.enabled {
@@ -23,16 +23,16 @@ impl Http {
         let parameters = &head.parameters;
         let time = match parameters.get("time") {
             "" => self.cores.runtime().wall_ns(),
-            text => time(text).ok_or_else(|| ApiError::bad_request(format!("invalid time: {text}")))?,
+            text => parse_time(text).ok_or_else(|| ApiError::bad_request(format!("invalid time: {text}")))?,
         };
         let (database, name) = (parameters.get("db").to_owned(), parameters.get("name").to_owned());
-        let ran = self.cores.run_continuous_queries(database, name, time).await;
-        ran.map_err(|error| ApiError::internal(error.to_string()))?.map_err(ApiError::bad_request)?;
+        let result = self.cores.run_continuous_queries(database, name, time).await;
+        result.map_err(|error| ApiError::internal(error.to_string()))?.map_err(ApiError::bad_request)?;
         Ok(reply::no_content())
     }
 }
 
-fn time(text: &str) -> Option<i64> {
+fn parse_time(text: &str) -> Option<i64> {
     if let Ok(nanoseconds) = text.parse() {
         return Some(nanoseconds);
     }
@@ -41,13 +41,13 @@ fn time(text: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use super::time;
+    use super::parse_time;
 
     #[test]
     fn times_are_rfc_3339_or_nanoseconds() {
-        assert_eq!(time("-5"), Some(-5));
-        assert_eq!(time("1970-01-01T01:00:00.000000001+01:00"), Some(1));
-        assert_eq!(time("yesterday"), None);
-        assert_eq!(time("9999-01-01T00:00:00Z"), None);
+        assert_eq!(parse_time("-5"), Some(-5));
+        assert_eq!(parse_time("1970-01-01T01:00:00.000000001+01:00"), Some(1));
+        assert_eq!(parse_time("yesterday"), None);
+        assert_eq!(parse_time("9999-01-01T00:00:00Z"), None);
     }
 }

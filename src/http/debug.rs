@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use http::Response;
 use serde_json::{Map, Value, json};
-use tidemark_engine::task::yield_budget::Pace;
-use tidemark_net::http1::Answer;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_net::http1::ResponseBody;
 
 use super::reply::{self, JSON};
-use super::request_track::Counting;
+use super::request_track::TrackingSession;
 use super::{Head, Http};
 use crate::cores::CoreStats;
 use crate::error::ApiError;
@@ -41,11 +41,11 @@ fn put_statistic(out: &mut String, statistic: &Statistic) {
 
 impl Http {
     async fn all_stats(&self) -> Vec<CoreStats> {
-        stats::of_all_cores(&self.cores).await
+        stats::collect_core_stats(&self.cores).await
     }
 
     /// Serves statistics in InfluxDB's format: one member per statistic, with its name, tags and values.
-    pub(crate) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         self.authorize_debug(head).await?;
         let cores = self.all_stats().await;
         let now_ns = self.cores.runtime().wall_ns();
@@ -55,22 +55,23 @@ impl Http {
             "started": time(self.started_ns),
             "uptime": (now_ns - self.started_ns) / 1_000_000_000,
         });
-        let tagged = stats::tagged(&self.cores).await;
-        let of_shards = stats::shards::statistics(&self.cores, &self.config).await;
+        let tagged = stats::collect_tagged(&self.cores).await;
+        let shard_stats = stats::shards::statistics(&self.cores, &self.config).await;
         // Every shard has statistics, so write them incrementally, one per line.
         let mut body = String::from("{\n");
-        let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::memory());
-        let pace = Pace::new();
-        for statistic in stats::statistics(&cores, &self.config).into_iter().chain(tagged).chain(of_shards) {
+        let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::go_mem_stats());
+        let budget = YieldBudget::new();
+        for statistic in stats::statistics(&cores, &self.config).into_iter().chain(tagged).chain(shard_stats)
+        {
             put_statistic(&mut body, &statistic);
             body.push_str(",\n");
-            pace.spent(STATISTIC_NS).await;
+            budget.consume(STATISTIC_NS).await;
         }
         let _ = write!(body, "\"cmdline\": {}\n}}\n", json!(std::env::args().collect::<Vec<_>>()));
-        Ok(reply::whole(200, JSON, body))
+        Ok(reply::with_body(200, JSON, body))
     }
 
-    pub(crate) async fn metrics(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn metrics(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
@@ -83,14 +84,17 @@ impl Http {
                 let _ = writeln!(text, "{}{{core=\"{core}\"}} {value}", metric.name);
             }
         }
-        for (name, help, value) in stats::process() {
+        for (name, help, value) in stats::process_metrics() {
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
         }
-        Ok(reply::whole(200, PROMETHEUS, text))
+        Ok(reply::with_body(200, PROMETHEUS, text))
     }
 
     /// Counts requests per user and address over the next `seconds` seconds.
-    pub(crate) async fn debug_requests(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn debug_requests(
+        self: &Rc<Self>,
+        head: &Head,
+    ) -> Result<Response<ResponseBody>, ApiError> {
         self.authorize_debug(head).await?;
         let seconds = match head.parameters.get("seconds") {
             "" => 10,
@@ -102,14 +106,14 @@ impl Http {
                 "exceeded maximum interval time: {seconds}s > 6h0m0s"
             )));
         }
-        let counting = Counting::begin(&self.cores).await;
+        let session = TrackingSession::begin(&self.cores).await;
         self.cores.runtime().sleep(interval).await;
-        let tracked = counting.end().await;
+        let tracked = session.end().await;
         let body: Map<String, Value> = tracked
             .into_iter()
-            .map(|(who, (writes, queries))| (who, json!({ "writes": writes, "queries": queries })))
+            .map(|(sender, (writes, queries))| (sender, json!({ "writes": writes, "queries": queries })))
             .collect();
-        Ok(reply::whole(200, JSON, format!("{}\n", Value::Object(body))))
+        Ok(reply::with_body(200, JSON, format!("{}\n", Value::Object(body))))
     }
 }
 
@@ -118,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_statistic_is_a_member_whatever_its_tags_hold() {
+    fn statistic_keys_and_tags_are_escaped() {
         let statistic = Statistic {
             key: "shard:\"x\"".to_owned(),
             name: "shard",

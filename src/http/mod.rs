@@ -27,17 +27,17 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response};
 use tidemark_config::Config;
-use tidemark_net::http1::{self, Answer, Connections, RequestBody};
+use tidemark_net::http1::{self, Connections, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;
 use crate::cores::Cores;
-use crate::cores::counters::{self, Active};
+use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 use crate::statement::executor::Executor;
-use crate::write::{Owners, Writer};
+use crate::write::{WriteBackend, Writer};
 
 pub use access_log::AccessLog;
 pub use parameters::Parameters;
@@ -60,9 +60,9 @@ pub struct Http {
     extra_headers: Vec<(HeaderName, HeaderValue)>,
     throttle: throttle::Throttle,
     pub credentials: Rc<Credentials>,
-    pub requests: request_track::RequestTrack,
-    watch: rejects::Watch,
-    pub writer: Rc<Writer<Owners>>,
+    pub requests: request_track::RequestTracker,
+    reject_watch: rejects::RejectWatch,
+    pub writer: Rc<Writer<WriteBackend>>,
     pub executor: Executor,
     /// Wall-clock time of startup, in nanoseconds.
     started_ns: i64,
@@ -112,9 +112,9 @@ enum Route {
     ProcessContinuousQueries,
     PrometheusWrite,
     PrometheusRead,
-    Moving,
-    FluxOff,
-    V2Off,
+    Migration,
+    FluxUnsupported,
+    V2Unsupported,
     Console,
     ConsoleApi,
 }
@@ -128,16 +128,16 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/api/v2/write", &[Method::POST], Route::WriteV2),
     ("/api/v1/prom/write", &[Method::POST], Route::PrometheusWrite),
     ("/api/v1/prom/read", &[Method::POST], Route::PrometheusRead),
-    ("/api/v2/query", &[Method::GET, Method::POST], Route::FluxOff),
-    ("/api/v2/query/analyze", &[Method::POST], Route::FluxOff),
-    ("/api/v2/query/ast", &[Method::POST], Route::FluxOff),
+    ("/api/v2/query", &[Method::GET, Method::POST], Route::FluxUnsupported),
+    ("/api/v2/query/analyze", &[Method::POST], Route::FluxUnsupported),
+    ("/api/v2/query/ast", &[Method::POST], Route::FluxUnsupported),
     ("/data/process_continuous_queries", &[Method::POST], Route::ProcessContinuousQueries),
-    ("/move/catalogue", &[Method::GET, Method::POST], Route::Moving),
-    ("/move/fields", &[Method::POST], Route::Moving),
-    ("/move/file", &[Method::GET, Method::POST], Route::Moving),
-    ("/move/files", &[Method::GET], Route::Moving),
-    ("/move/moment", &[Method::GET], Route::Moving),
-    ("/move/room", &[Method::GET], Route::Moving),
+    ("/move/catalogue", &[Method::GET, Method::POST], Route::Migration),
+    ("/move/fields", &[Method::POST], Route::Migration),
+    ("/move/file", &[Method::GET, Method::POST], Route::Migration),
+    ("/move/files", &[Method::GET], Route::Migration),
+    ("/move/moment", &[Method::GET], Route::Migration),
+    ("/move/room", &[Method::GET], Route::Migration),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),
     ("/health", &[Method::GET, Method::HEAD], Route::Health),
@@ -148,7 +148,7 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/debug/vars/", &[Method::GET], Route::DebugVars),
 ];
 
-fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
+fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBody>> {
     let (method, path) = (&parts.method, parts.uri.path());
     let mut allowed = Vec::new();
     if has_console && console::serves(path, &parts.headers) {
@@ -158,8 +158,8 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
         }
         allowed.extend(methods.iter().map(Method::as_str));
     }
-    for (known, methods, route) in ROUTES {
-        if known == path {
+    for (route_path, methods, route) in ROUTES {
+        if route_path == path {
             if methods.contains(method) {
                 return Ok(route);
             }
@@ -167,16 +167,16 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
         }
     }
     if allowed.is_empty() && path.starts_with("/api/v2/") {
-        return Ok(Route::V2Off);
+        return Ok(Route::V2Unsupported);
     }
     if allowed.is_empty() {
         return Err(reply::text_error(404, "404 page not found\n"));
     }
-    let mut refusal = reply::text_error(405, "Method Not Allowed\n");
+    let mut response = reply::text_error(405, "Method Not Allowed\n");
     if let Ok(value) = HeaderValue::from_str(&allowed.join(", ")) {
-        refusal.headers_mut().insert(header::ALLOW, value);
+        response.headers_mut().insert(header::ALLOW, value);
     }
-    Err(refusal)
+    Err(response)
 }
 
 impl Http {
@@ -194,8 +194,8 @@ impl Http {
             Some((name, HeaderValue::from_str(value).ok()?))
         });
         let started_ns = cores.runtime().wall_ns();
-        let writer = Rc::new(Writer::new(Owners::new(cores.clone(), config.engine.slices)));
-        cores.runtime().spawn(Priority::Background, writer.rejects.look_through(cores.clone()));
+        let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.slices)));
+        cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let bodies = Pool::new(body_bytes_max);
         Self {
             executor: Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max),
@@ -203,8 +203,8 @@ impl Http {
             extra_headers: extra_headers.collect(),
             throttle: throttle::Throttle::new(&config.http, cores.count()),
             credentials: Rc::default(),
-            requests: request_track::RequestTrack::default(),
-            watch: rejects::Watch::default(),
+            requests: request_track::RequestTracker::default(),
+            reject_watch: rejects::RejectWatch::default(),
             connections: Connections::new(bodies.clone(), {
                 let runtime = cores.runtime().clone();
                 move || runtime.monotonic_ms()
@@ -219,29 +219,29 @@ impl Http {
 
     /// Serves a connection until it closes. Each request sets `priority`, which selects the connection's task
     /// queue.
-    pub async fn serve(self: &Rc<Self>, stream: BoxStream, place: &Cell<Priority>) {
+    pub async fn serve(self: &Rc<Self>, stream: BoxStream, priority: &Cell<Priority>) {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {
-                "/query" | "/api/v1/prom/read" => place.set(Priority::Answer),
+                "/query" | "/api/v1/prom/read" => priority.set(Priority::Interactive),
                 // Console requests must not delay writes.
-                path if path.starts_with(console::FOLDER) => place.set(Priority::Answer),
-                _ => place.set(Priority::Ingest),
+                path if path.starts_with(console::PATH_PREFIX) => priority.set(Priority::Interactive),
+                _ => priority.set(Priority::Ingest),
             }
             let http = Rc::clone(self);
-            async move { http.answer(peer, request).await }
+            async move { http.respond(peer, request).await }
         });
         if let Err(error) = served.await {
             tracing::debug!(%peer, %error, "connection ended");
         }
     }
 
-    async fn answer(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<Answer> {
+    async fn respond(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<ResponseBody> {
         let runtime = self.cores.runtime();
         let counters = self.cores.counters();
         let started_ns = runtime.monotonic_ns();
         counters::add(&counters.requests, 1);
-        let _active = Active::new(&counters.requests_active_now);
+        let _active = GaugeGuard::new(&counters.requests_active_now);
 
         let (parts, body) = request.into_parts();
         let request_id = reply::request_id(&parts.headers, runtime);
@@ -254,21 +254,21 @@ impl Http {
         if let path @ ("/write" | "/query" | "/api/v2/write" | "/api/v1/prom/write" | "/api/v1/prom/read") =
             head.parts.uri.path()
         {
-            let who = || match head.parameters.get("u") {
+            let sender = || match head.parameters.get("u") {
                 "" => format!("{}", head.peer),
                 user => format!("{user}:{}", head.peer),
             };
-            self.requests.note(who, path.ends_with("/write"));
+            self.requests.record(sender, path.ends_with("/write"));
         }
         let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
-            _ if lacks_host(&head.parts) => Ok(reply::whole(400, reply::TEXT, NO_HOST)),
-            (Err(refusal), _) => Ok(refusal),
+            _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, NO_HOST)),
+            (Err(response), _) => Ok(response),
             (Ok(_), Some(error)) => Err(error),
             (Ok(route), None) => self.handle(route, &head, body).await,
         };
         let mut reply =
             handled.unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format()));
-        self.finish(&head, &mut reply);
+        self.add_response_headers(&head, &mut reply);
 
         let took_ns = runtime.monotonic_ns() - started_ns;
         counters::add(&counters.requests_ns, took_ns);
@@ -279,15 +279,16 @@ impl Http {
             _ => {}
         }
         // Console requests are not logged, because an open console polls every second.
-        let is_page = head.parts.uri.path().starts_with(console::FOLDER) && !reply.status().is_client_error();
-        if let Some(log) = self.access_log.as_ref().filter(|_| !is_page) {
+        let is_console =
+            head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();
+        if let Some(log) = self.access_log.as_ref().filter(|_| !is_console) {
             log.write(&self.config.http, &head, &reply, runtime.wall_ns(), took_ns);
         }
-        if zips(&head.parts.headers, head.parts.uri.path(), &reply) {
-            let (mut parts, answer) = reply.into_parts();
+        if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply) {
+            let (mut parts, response_body) = reply.into_parts();
             parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             parts.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-            return Response::from_parts(parts, answer.gzip());
+            return Response::from_parts(parts, response_body.gzip());
         }
         reply
     }
@@ -297,13 +298,13 @@ impl Http {
         route: Route,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         // A GET only reads, except on `/query`, which decides by its statements.
         if head.parts.method == Method::GET && route != Route::Query {
             body.cancellation().allow();
         }
         match route {
-            Route::Options => Ok(reply::whole(200, reply::TEXT, "")),
+            Route::Options => Ok(reply::with_body(200, reply::TEXT, "")),
             Route::Query => self.query(head, body).await,
             Route::Write => self.write(head, body).await,
             Route::WriteV2 => self.write_v2(head, body).await,
@@ -319,18 +320,18 @@ impl Http {
             Route::PrometheusRead => self.prometheus_read(head, body).await,
             Route::Console => self.console_file(head),
             Route::ConsoleApi => self.console_api(head, body).await,
-            Route::Moving => self.moving(head, body).await,
-            Route::FluxOff => Err(ApiError::forbidden(
+            Route::Migration => self.migration(head, body).await,
+            Route::FluxUnsupported => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),
-            Route::V2Off => Err(ApiError::not_found(format!(
+            Route::V2Unsupported => Err(ApiError::not_found(format!(
                 "{} is not supported: the only InfluxDB 2 endpoint is /api/v2/write",
                 head.parts.uri.path()
             ))),
         }
     }
 
-    fn finish(&self, head: &Head, reply: &mut Response<Answer>) {
+    fn add_response_headers(&self, head: &Head, reply: &mut Response<ResponseBody>) {
         let headers = reply.headers_mut();
         reply::add_common(headers, &head.request_id);
         if let Some(origin) = head.parts.headers.get(header::ORIGIN) {
@@ -343,15 +344,15 @@ impl Http {
 }
 
 /// Returns whether the Host header, which HTTP/1.1 requires, is missing.
-fn lacks_host(parts: &Parts) -> bool {
+fn is_host_missing(parts: &Parts) -> bool {
     parts.version == http::Version::HTTP_11
         && parts.uri.authority().is_none()
         && !parts.headers.contains_key(header::HOST)
 }
 
 /// Returns whether to compress the response.
-fn zips(headers: &HeaderMap, path: &str, reply: &Response<Answer>) -> bool {
-    use tidemark_net::http1::answer_length;
+fn should_gzip(headers: &HeaderMap, path: &str, reply: &Response<ResponseBody>) -> bool {
+    use tidemark_net::http1::response_length;
     let accepts = headers
         .get(header::ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok())
@@ -364,5 +365,5 @@ fn zips(headers: &HeaderMap, path: &str, reply: &Response<Answer>) -> bool {
     accepts
         && compressible
         && !reply.headers().contains_key(header::CONTENT_ENCODING)
-        && answer_length(reply.body()).is_none_or(|length| length >= GZIP_BYTES_MIN)
+        && response_length(reply.body()).is_none_or(|length| length >= GZIP_BYTES_MIN)
 }

@@ -11,7 +11,7 @@ use super::auth::authorization;
 use super::parameters::Safeguard;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
-use crate::statement::executor::is_change;
+use crate::statement::executor::is_mutation;
 
 /// Identifies the console. CORS prevents other sites from sending this header.
 const CONSOLE: HeaderName = HeaderName::from_static("x-tidemark-console");
@@ -31,7 +31,7 @@ impl Http {
         statements: &[Statement],
     ) -> Result<(), ApiError> {
         let is_read_only = parameters.is_on(Safeguard::ReadOnly)?;
-        let Some(change) = statements.iter().find(|statement| is_change(statement)) else { return Ok(()) };
+        let Some(change) = statements.iter().find(|statement| is_mutation(statement)) else { return Ok(()) };
         if is_read_only {
             return Err(ApiError::forbidden(format!("statement not allowed with readonly=true: {change}")));
         }
@@ -48,9 +48,9 @@ impl Http {
         is_authenticated: bool,
     ) -> Result<(), ApiError> {
         let headers = &head.parts.headers;
-        let is_open =
-            self.config.http.cross_site_changes || (is_authenticated && names_its_user(headers, parameters));
-        if !is_open && is_from_another_site(&head.parts.method, headers) {
+        let is_allowed = self.config.http.cross_site_changes
+            || (is_authenticated && has_explicit_credentials(headers, parameters));
+        if !is_allowed && is_cross_site(&head.parts.method, headers) {
             return Err(ApiError::forbidden(
                 "cross-site requests may not make changes; set [http] cross-site-changes = true to \
                  allow them",
@@ -70,7 +70,7 @@ impl Http {
 
 /// Returns whether the request has explicit credentials. Basic does not count, because browsers add it
 /// automatically.
-fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
+fn has_explicit_credentials(headers: &HeaderMap, parameters: &Parameters) -> bool {
     let (scheme, _) = authorization(headers).unwrap_or_default();
     (!parameters.get("u").is_empty() && !parameters.get("p").is_empty())
         || scheme.eq_ignore_ascii_case("token")
@@ -82,7 +82,7 @@ fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
 /// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`,
 /// but the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET
 /// with none of these therefore counts as cross-site.
-pub(crate) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool {
+pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     if headers.contains_key(CONSOLE) {
         return false;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_another_website_is_known() {
+    fn cross_site_requests_are_detected() {
         for (list, is_other) in [
             (&[][..], false),
             (&[("host", "db:8086")], false),
@@ -142,17 +142,21 @@ mod tests {
             (&[("origin", "http://evil"), ("host", "db:8086")], true),
             (&[("origin", "null"), ("host", "db:8086")], true),
         ] {
-            assert_eq!(is_from_another_site(&Method::POST, &headers(list)), is_other, "{list:?}");
+            assert_eq!(is_cross_site(&Method::POST, &headers(list)), is_other, "{list:?}");
         }
     }
 
     #[test]
-    fn who_names_a_user_is_told_from_a_browser_that_does_it_for_every_page() {
+    fn basic_auth_does_not_count_as_explicit_credentials() {
         let none = Parameters::default();
         for (header, names) in [("Token a:b", true), ("bearer x", true), ("Basic eDp5", false)] {
-            assert_eq!(names_its_user(&headers(&[("authorization", header)]), &none), names, "{header}");
+            assert_eq!(
+                has_explicit_credentials(&headers(&[("authorization", header)]), &none),
+                names,
+                "{header}"
+            );
         }
-        assert!(names_its_user(&HeaderMap::new(), &Parameters::parse("u=a&p=b")));
-        assert!(!names_its_user(&HeaderMap::new(), &Parameters::parse("u=a")));
+        assert!(has_explicit_credentials(&HeaderMap::new(), &Parameters::parse("u=a&p=b")));
+        assert!(!has_explicit_credentials(&HeaderMap::new(), &Parameters::parse("u=a")));
     }
 }

@@ -29,9 +29,9 @@ impl Parameters {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // A malformed pair counts as not sent, as in Go. A safeguard is kept, so that it is rejected.
-            let is_kept = (!pair.contains(';') && has_good_escapes(pair))
+            let is_retained = (!pair.contains(';') && has_valid_escapes(pair))
                 || Safeguard::ALL.iter().any(|safeguard| safeguard.name() == name);
-            is_kept.then(|| (decode(name), decode(value)))
+            is_retained.then(|| (decode(name), decode(value)))
         });
         Self(pairs.collect())
     }
@@ -42,7 +42,7 @@ impl Parameters {
     }
 
     pub fn find(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns whether the first value of `name` is "true".
@@ -54,7 +54,7 @@ impl Parameters {
     /// boolean is an error, because ignoring it would silently leave the protection off.
     pub fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
         let name = safeguard.name();
-        let mut values = self.iter().filter(|(known, _)| *known == name);
+        let mut values = self.iter().filter(|(key, _)| *key == name);
         values.try_fold(false, |is_on, (_, value)| match value.to_ascii_lowercase().as_str() {
             "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
             "false" | "f" | "0" | "no" | "n" | "off" => Ok(is_on),
@@ -78,7 +78,7 @@ impl Parameters {
 }
 
 /// Returns whether two hex digits follow every percent sign.
-fn has_good_escapes(text: &str) -> bool {
+fn has_valid_escapes(text: &str) -> bool {
     let is_good = |(at, _): (usize, &str)| {
         text.as_bytes().get(at + 1..at + 3).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };

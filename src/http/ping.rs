@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::Response;
 use serde_json::json;
-use tidemark_net::http1::Answer;
+use tidemark_net::http1::ResponseBody;
 
 use super::reply::{self, INFLUXDB_VERSION, JSON};
 use super::{Head, Http};
@@ -13,61 +13,61 @@ use crate::error::ApiError;
 
 impl Http {
     /// Responds with 204, or with the version for `?verbose=true`.
-    pub(crate) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         counters::add(&self.cores.counters().ping_requests, 1);
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
         match head.parameters.get("verbose") {
             "" | "0" | "false" => Ok(reply::no_content()),
-            _ => Ok(reply::whole(200, JSON, format!("{}\n", json!({ "version": INFLUXDB_VERSION })))),
+            _ => Ok(reply::with_body(200, JSON, format!("{}\n", json!({ "version": INFLUXDB_VERSION })))),
         }
     }
 
-    pub(crate) fn status(&self) -> Result<Response<Answer>, ApiError> {
+    pub(crate) fn status(&self) -> Result<Response<ResponseBody>, ApiError> {
         counters::add(&self.cores.counters().status_requests, 1);
         Ok(reply::no_content())
     }
 
     /// Responds with 200 if every core is responsive and can write.
-    pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let troubles = self.cores.troubles().await;
-        let (status, word, message) = match troubles.first() {
+        let problems = self.cores.alerts().await;
+        let (status, status_text, message) = match problems.first() {
             None => (200, "pass", "ready for queries and writes".to_owned()),
-            Some(trouble) => (503, "fail", trouble.clone()),
+            Some(problem) => (503, "fail", problem.clone()),
         };
-        let checks: Vec<_> = troubles
+        let checks: Vec<_> = problems
             .iter()
-            .map(|trouble| json!({ "name": "core", "status": "fail", "message": trouble }))
+            .map(|problem| json!({ "name": "core", "status": "fail", "message": problem }))
             .collect();
         let body = json!({
             "checks": checks,
             "message": message,
             "name": "influxdb",
-            "status": word,
+            "status": status_text,
             "version": INFLUXDB_VERSION,
         });
-        Ok(reply::whole(status, JSON, body.to_string()))
+        Ok(reply::with_body(status, JSON, body.to_string()))
     }
 
     /// Responds with 200 if the node can serve writes and reads. `for=write` or `for=read` checks only one.
-    pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let troubles =
-            if head.parameters.get("for") == "read" { Vec::new() } else { self.cores.troubles().await };
+        let problems =
+            if head.parameters.get("for") == "read" { Vec::new() } else { self.cores.alerts().await };
         let up_seconds = (self.cores.runtime().wall_ns() - self.started_ns) / 1_000_000_000;
-        match troubles.first() {
-            None => Ok(reply::whole(
+        match problems.first() {
+            None => Ok(reply::with_body(
                 200,
                 JSON,
                 json!({ "status": "ready", "up": format!("{up_seconds}s") }).to_string(),
             )),
-            Some(trouble) => Err(ApiError::overload(trouble.clone())),
+            Some(problem) => Err(ApiError::overload(problem.clone())),
         }
     }
 }

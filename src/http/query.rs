@@ -14,10 +14,10 @@ use futures_lite::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use tidemark_influxql::{Parameter, Query, ResolvedStatement, parse_query};
-use tidemark_net::http1::{Answer, Cancellation, RequestBody};
+use tidemark_net::http1::{Cancellation, RequestBody, ResponseBody};
 use tidemark_query::encode::{Encoder, Epoch, Options};
 use tidemark_query::error::{QueryError, Result as QueryResult};
-use tidemark_query::result::{ResultSink, Series, Unseen};
+use tidemark_query::result::{DiscardSink, ResultSink, Series};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::parameters::Safeguard;
@@ -25,7 +25,7 @@ use super::{Head, Http, Parameters, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
 use crate::error::ApiError;
-use crate::statement::executor::{Asked, Executor, is_change};
+use crate::statement::executor::{Executor, RequestContext, is_mutation};
 
 /// The default `chunk_size`.
 const CHUNK_ROWS: usize = 10_000;
@@ -34,10 +34,10 @@ const CHUNK_ROWS: usize = 10_000;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum response chunks queued for the connection.
-const PIECES_AHEAD: usize = 2;
+const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// Queries up to this size parse in well under a millisecond, so they are parsed on the core.
-pub(crate) const PARSED_HERE_MAX: usize = 32 << 10;
+pub(crate) const INLINE_PARSE_BYTES_MAX: usize = 32 << 10;
 
 /// After this many statements, a request counts as long-running. Statements mostly run in other tasks, so the
 /// request's own CPU time grows slowly: without this limit, 2,000 of them tripled write scheduling delays for
@@ -49,9 +49,9 @@ const PARAMETERS_MAX: usize = 10_000;
 
 const TOO_MANY_LONG: &str = "too many long queries at once";
 
-type Bound = tidemark_influxql::Parameters;
+type BoundParameters = tidemark_influxql::Parameters;
 
-enum Piece {
+enum ResponseChunk {
     More(Bytes),
     Last(Bytes),
 }
@@ -61,21 +61,21 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let counters = self.cores.counters();
         counters::add(&counters.query_requests, 1);
         let started_ns = self.cores.runtime().monotonic_ns();
-        self.cores.tell_of_scan();
-        let answer = self.query_answer(head, body).await;
+        self.cores.prewake_scan_cores();
+        let response = self.handle_query(head, body).await;
         counters::add(&counters.query_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
-        answer
+        response
     }
 
-    async fn query_answer(
+    async fn handle_query(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let cancellation = body.cancellation();
         let mut parameters = Cow::Borrowed(&head.parameters);
         if head.parts.method == Method::POST
@@ -94,38 +94,38 @@ impl Http {
         if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
         }
-        let bound = bound(parameters.get("params"))
+        let bound = parse_bound_parameters(parameters.get("params"))
             .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
-        let is_long = text.len() > PARSED_HERE_MAX;
-        let query = self.parsed(text, bound).await?;
+        let is_long = text.len() > INLINE_PARSE_BYTES_MAX;
+        let query = self.parse_statements(text, bound).await?;
         let database = parameters.get("db").to_owned();
         self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
-        let asked = Asked {
+        let context = RequestContext {
             database,
             retention_policy: parameters.get("rp").to_owned(),
             user,
             read_only: head.parts.method == Method::GET,
-            since_ns: Some(self.cores.runtime().monotonic_ns()),
+            received_ns: Some(self.cores.runtime().monotonic_ns()),
         };
-        let statements = self.resolved(query, &asked, is_long).await?;
+        let statements = self.resolve_statements(query, &context, is_long).await?;
         if self.config.http.auth_enabled {
-            privilege::authorize(&statements, asked.user.as_ref(), &self.cores.view().current())
-                .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
+            privilege::authorize(&statements, context.user.as_ref(), &self.cores.view().current())
+                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
         if parameters.is_true("async") {
             let executor = self.executor.clone();
             let runtime = self.cores.runtime();
-            runtime.spawn(Priority::Query, run_unseen(runtime.clone(), executor, statements, asked));
+            runtime.spawn(Priority::Query, run_detached(runtime.clone(), executor, statements, context));
             return Ok(reply::no_content());
         }
         let options = self.options(head, &parameters)?;
-        self.stream(statements, is_long, asked, options, cancellation).await
+        self.stream(statements, is_long, context, options, cancellation).await
     }
 
     /// Parses a query. A long one goes to the helper thread, because it would delay this core's writes by
     /// milliseconds.
-    async fn parsed(&self, text: &str, bound: Bound) -> Result<Query, ApiError> {
-        let parsed = if text.len() <= PARSED_HERE_MAX {
+    async fn parse_statements(&self, text: &str, bound: BoundParameters) -> Result<Query, ApiError> {
+        let parsed = if text.len() <= INLINE_PARSE_BYTES_MAX {
             parse_query(text, &bound)
         } else {
             let text = text.to_owned();
@@ -136,18 +136,19 @@ impl Http {
     }
 
     /// Resolves the statements of a query. That copies them, so the helper thread does it for a long query.
-    async fn resolved(
+    async fn resolve_statements(
         &self,
         query: Query,
-        asked: &Asked,
+        context: &RequestContext,
         is_long: bool,
     ) -> Result<Vec<ResolvedStatement>, ApiError> {
-        let resolve = |asked: &Asked| query.statements.into_iter().map(|one| asked.resolve(one)).collect();
+        let resolve =
+            |context: &RequestContext| query.statements.into_iter().map(|one| context.resolve(one)).collect();
         if !is_long {
-            return Ok(resolve(asked));
+            return Ok(resolve(context));
         }
-        let asked = asked.clone();
-        let resolved = self.cores.runtime().offload(move || resolve(&asked)).await;
+        let context = context.clone();
+        let resolved = self.cores.runtime().offload(move || resolve(&context)).await;
         resolved.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
     }
 
@@ -169,41 +170,44 @@ impl Http {
         self: &Rc<Self>,
         statements: Vec<ResolvedStatement>,
         is_long: bool,
-        asked: Asked,
+        context: RequestContext,
         options: Options,
         cancellation: Cancellation,
-    ) -> Result<Response<Answer>, ApiError> {
-        let (pieces, receiver) = flume::bounded(PIECES_AHEAD);
-        let (keep_going, gone) = flume::bounded::<()>(1);
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let (chunks, receiver) = flume::bounded(QUEUED_CHUNKS_MAX);
+        let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));
         let query = async move {
             let sink = EncodeSink {
                 encoder: Encoder::new(options),
-                pieces,
+                chunks,
                 is_chunked: options.chunk_size.is_some(),
                 http: Rc::clone(&http),
             };
-            let run = run_statements(&executor, &statements, &asked, sink, cancellation);
-            let gone = async {
-                let _ = gone.recv_async().await;
+            let run = run_statements(&executor, &statements, &context, sink, cancellation);
+            let cancelled = async {
+                let _ = cancelled.recv_async().await;
             };
-            futures_lite::future::or(run, gone).await;
+            futures_lite::future::or(run, cancelled).await;
             if is_long {
                 // Free the many small allocations on the helper thread, which made them.
                 http.cores.runtime().offload(move || drop(statements)).await;
             }
         };
-        let answered = receiver.clone();
-        self.cores.runtime().begin_query(query, move || !answered.is_empty()).await;
+        let output = receiver.clone();
+        self.cores.runtime().begin_query(query, move || !output.is_empty()).await;
         let first = receiver.recv_async().await;
         let content_type = HeaderValue::from_static(options.format.content_type());
         match first {
-            Ok(Piece::Last(bytes)) => Ok(reply::whole(200, content_type, bytes)),
-            Ok(Piece::More(bytes)) => {
-                let rest =
-                    Pieces { receiver: receiver.into_stream(), is_last: false, _keep_going: keep_going };
+            Ok(ResponseChunk::Last(bytes)) => Ok(reply::with_body(200, content_type, bytes)),
+            Ok(ResponseChunk::More(bytes)) => {
+                let rest = ChunkStream {
+                    receiver: receiver.into_stream(),
+                    is_last: false,
+                    _cancel_guard: cancel_guard,
+                };
                 let all = futures_lite::stream::once(Ok(bytes)).chain(rest);
-                let mut reply = Response::new(Answer::chunks(all));
+                let mut reply = Response::new(ResponseBody::chunks(all));
                 reply.headers_mut().insert(CONTENT_TYPE, content_type);
                 Ok(reply)
             }
@@ -214,7 +218,7 @@ impl Http {
     /// Parses a query string or a form. A long one goes to the helper thread, as a copy; the caller holds the
     /// original's reservation meanwhile.
     pub(crate) async fn parse_parameters(&self, text: &[u8]) -> Result<Parameters, ApiError> {
-        if text.len() <= PARSED_HERE_MAX {
+        if text.len() <= INLINE_PARSE_BYTES_MAX {
             return Ok(Parameters::parse(&String::from_utf8_lossy(text)));
         }
         if memchr::memchr_iter(b'&', text).nth(PARAMETERS_MAX).is_some() {
@@ -231,13 +235,13 @@ impl Http {
         let kind = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match kind.as_str() {
             "application/x-www-form-urlencoded" => {
-                let body = self.body(head, body).await?;
+                let body = self.read_body(head, body).await?;
                 self.parse_parameters(&body).await.map(Some)
             }
             "multipart/form-data" => {
                 let boundary = content_type.split("boundary=").nth(1).unwrap_or_default().trim_matches('"');
                 let boundary = boundary.to_owned();
-                let body = self.body(head, body).await?;
+                let body = self.read_body(head, body).await?;
                 Ok(Some(multipart(&body, &boundary)))
             }
             _ => Ok(None),
@@ -264,14 +268,14 @@ fn multipart(body: &[u8], boundary: &str) -> Parameters {
 }
 
 /// Parses bound parameters from a JSON object.
-pub(crate) fn bound(text: &str) -> Result<Bound, String> {
+pub(crate) fn parse_bound_parameters(text: &str) -> Result<BoundParameters, String> {
     if text.is_empty() {
-        return Ok(Bound::new());
+        return Ok(BoundParameters::new());
     }
     let value: serde_json::Value = serde_json::from_str(text).map_err(|error| json_error(text, &error))?;
     let kind = match value {
         serde_json::Value::Object(values) => return bound_values(values),
-        serde_json::Value::Null => return Ok(Bound::new()),
+        serde_json::Value::Null => return Ok(BoundParameters::new()),
         serde_json::Value::Array(_) => "array",
         serde_json::Value::String(_) => "string",
         serde_json::Value::Number(_) => "number",
@@ -290,7 +294,7 @@ fn json_error(text: &str, error: &serde_json::Error) -> String {
     }
 }
 
-fn bound_values(values: serde_json::Map<String, serde_json::Value>) -> Result<Bound, String> {
+fn bound_values(values: serde_json::Map<String, serde_json::Value>) -> Result<BoundParameters, String> {
     values.into_iter().map(|(name, value)| Ok((name, bound_value(value)?))).collect()
 }
 
@@ -316,26 +320,26 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
 async fn run_statements(
     executor: &Executor,
     statements: &[ResolvedStatement],
-    asked: &Asked,
+    context: &RequestContext,
     mut sink: EncodeSink,
     cancellation: Cancellation,
 ) {
     let mut is_failed = false;
     let changes_end =
-        statements.iter().rposition(|one| is_change(one.statement())).map_or(0, |last| last + 1);
+        statements.iter().rposition(|one| is_mutation(one.statement())).map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
         if id == changes_end {
             cancellation.allow();
         }
         if id == SHORT_STATEMENTS_MAX {
-            sink.http.cores.runtime().count_as_long().await;
+            sink.http.cores.runtime().mark_long_query().await;
         }
         sink.encoder.begin_statement(id as u64);
         if is_failed {
             sink.encoder.end_statement(Some("not executed"));
             continue;
         }
-        match executor.execute(statement, asked, &mut sink).await {
+        match executor.execute(statement, context, &mut sink).await {
             Ok(()) => sink.encoder.end_statement(None),
             // `max-row-limit` was reached, so later results would not be sent.
             Err(QueryError::Aborted) if sink.encoder.is_full() => {
@@ -349,23 +353,28 @@ async fn run_statements(
                 sink.encoder.end_statement(Some(&error.to_string()));
             }
         }
-        if sink.pass_on(sink.is_chunked).await.is_err() {
+        if sink.flush(sink.is_chunked).await.is_err() {
             return;
         }
     }
     sink.encoder.finish();
     let rest = sink.encoder.take();
-    sink.count(rest.len());
-    let _ = sink.pieces.send_async(Piece::Last(rest.into())).await;
+    sink.record_response_bytes(rest.len());
+    let _ = sink.chunks.send_async(ResponseChunk::Last(rest.into())).await;
 }
 
 /// Runs statements for `async=true`. Results are discarded and errors are logged.
-async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<ResolvedStatement>, asked: Asked) {
+async fn run_detached(
+    runtime: Runtime,
+    executor: Executor,
+    statements: Vec<ResolvedStatement>,
+    context: RequestContext,
+) {
     for (id, statement) in statements.iter().enumerate() {
         if id == SHORT_STATEMENTS_MAX {
-            runtime.count_as_long().await;
+            runtime.mark_long_query().await;
         }
-        if let Err(error) = executor.execute(statement, &asked, &mut Unseen).await {
+        if let Err(error) = executor.execute(statement, &context, &mut DiscardSink).await {
             tracing::info!(%error, "error while running an async query");
             return;
         }
@@ -375,24 +384,24 @@ async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<Resolv
 /// Encodes results and sends the bytes to the connection.
 struct EncodeSink {
     encoder: Encoder,
-    pieces: flume::Sender<Piece>,
+    chunks: flume::Sender<ResponseChunk>,
     is_chunked: bool,
     http: Rc<Http>,
 }
 
 impl EncodeSink {
     /// Sends the encoded bytes if the buffer is full or `force` is set.
-    async fn pass_on(&mut self, anyway: bool) -> QueryResult<()> {
+    async fn flush(&mut self, force: bool) -> QueryResult<()> {
         let ready = self.encoder.ready();
-        if ready == 0 || (ready < BUFFER_BYTES && !anyway) {
+        if ready == 0 || (ready < BUFFER_BYTES && !force) {
             return Ok(());
         }
         let bytes = self.encoder.take();
-        self.count(bytes.len());
-        self.pieces.send_async(Piece::More(bytes.into())).await.map_err(|_| QueryError::Aborted)
+        self.record_response_bytes(bytes.len());
+        self.chunks.send_async(ResponseChunk::More(bytes.into())).await.map_err(|_| QueryError::Aborted)
     }
 
-    fn count(&self, bytes: usize) {
+    fn record_response_bytes(&self, bytes: usize) {
         counters::add(&self.http.cores.counters().query_response_bytes, bytes as u64);
     }
 }
@@ -400,11 +409,11 @@ impl EncodeSink {
 impl ResultSink for EncodeSink {
     async fn series(&mut self, series: Series) -> QueryResult<()> {
         self.encoder.series(&series);
-        let (wanted, max) = (self.encoder.held_bytes(), self.http.executor.query_bytes_max());
+        let (wanted, max) = (self.encoder.pending_bytes(), self.http.executor.query_bytes_max());
         if wanted > max {
             return Err(QueryError::Memory { wanted, max });
         }
-        self.pass_on(self.is_chunked).await?;
+        self.flush(self.is_chunked).await?;
         if self.encoder.is_full() { Err(QueryError::Aborted) } else { Ok(()) }
     }
 
@@ -415,14 +424,14 @@ impl ResultSink for EncodeSink {
 }
 
 /// The response stream after its first chunk. It fails if the query ends without a last chunk.
-struct Pieces {
-    receiver: flume::r#async::RecvStream<'static, Piece>,
+struct ChunkStream {
+    receiver: flume::r#async::RecvStream<'static, ResponseChunk>,
     is_last: bool,
     /// Dropping this cancels the query.
-    _keep_going: flume::Sender<()>,
+    _cancel_guard: flume::Sender<()>,
 }
 
-impl Stream for Pieces {
+impl Stream for ChunkStream {
     type Item = std::io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -430,8 +439,8 @@ impl Stream for Pieces {
             return Poll::Ready(None);
         }
         Poll::Ready(match ready!(Pin::new(&mut self.receiver).poll_next(cx)) {
-            Some(Piece::More(bytes)) => Some(Ok(bytes)),
-            Some(Piece::Last(bytes)) => {
+            Some(ResponseChunk::More(bytes)) => Some(Ok(bytes)),
+            Some(ResponseChunk::Last(bytes)) => {
                 self.is_last = true;
                 (!bytes.is_empty()).then_some(Ok(bytes))
             }
@@ -446,25 +455,27 @@ mod tests {
 
     #[test]
     fn bound_parameters_come_as_values_or_typed_objects() {
-        let bound = bound(r#"{"s":"x","i":5,"f":1.5,"b":true,"id":{"identifier":"a b"},"bad":[1]}"#).unwrap();
+        let bound =
+            parse_bound_parameters(r#"{"s":"x","i":5,"f":1.5,"b":true,"id":{"identifier":"a b"},"bad":[1]}"#)
+                .unwrap();
         assert_eq!(bound["s"], Parameter::String("x".into()));
         assert_eq!(bound["i"], Parameter::Integer(5));
         assert_eq!(bound["f"], Parameter::Number(1.5));
         assert_eq!(bound["b"], Parameter::Boolean(true));
         assert_eq!(bound["id"], Parameter::Identifier("a b".into()));
         assert!(matches!(bound["bad"], Parameter::Invalid(_)));
-        for (text, told) in [
+        for (text, expected) in [
             ("[1]", "json: cannot unmarshal array into Go value of type map[string]interface {}"),
             ("zz", "invalid character 'z' looking for beginning of value"),
             ("{\"a\":", "unexpected EOF"),
         ] {
-            assert_eq!(super::bound(text).unwrap_err(), told);
+            assert_eq!(super::parse_bound_parameters(text).unwrap_err(), expected);
         }
-        assert!(super::bound("null").unwrap().is_empty());
+        assert!(super::parse_bound_parameters("null").unwrap().is_empty());
     }
 
     #[test]
-    fn a_query_in_a_file_of_a_form_is_found() {
+    fn query_is_read_from_a_multipart_file() {
         let body = b"--X\r\nContent-Disposition: form-data; name=\"q\"; filename=\"q.txt\"\r\n\
             Content-Type: application/octet-stream\r\n\r\nSHOW DATABASES\r\n--X\r\n\
             Content-Disposition: form-data; name=\"db\"\r\n\r\nd\r\n--X--\r\n";

@@ -11,15 +11,15 @@ use tidemark_runtime::Priority;
 
 use super::{Head, Http, auth};
 use crate::cores::CoreRequest;
-use crate::write::rejects::is_refusal;
+use crate::write::rejects::is_rejection;
 use crate::write::{Senders, WriteError, WriteRequest, Written};
 
 /// How long after a rejection a database's bodies are buffered.
-const WATCHED: Duration = Duration::from_secs(3600);
+const WATCH_DURATION: Duration = Duration::from_secs(3600);
 
 /// Minimum time between renewals of a watch, which lasts this much longer to compensate. Each renewal is
 /// broadcast to all cores, so it must be rate-limited.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum watched databases. For others, rejected lines are recorded only from short bodies.
 const DATABASES_MAX: usize = 1_000;
@@ -27,9 +27,9 @@ const DATABASES_MAX: usize = 1_000;
 /// Databases with recent rejections, and when each watch expires (monotonic ns). All cores watch the same
 /// databases, because the next body may arrive on any of them.
 #[derive(Default)]
-pub struct Watch(RefCell<HashMap<String, u64>>);
+pub struct RejectWatch(RefCell<HashMap<String, u64>>);
 
-impl Watch {
+impl RejectWatch {
     fn covers(&self, database: &str, now_ns: u64) -> bool {
         self.0.borrow().get(database).is_some_and(|until| now_ns < *until)
     }
@@ -38,8 +38,8 @@ impl Watch {
     /// watched.
     fn begin(&self, database: &str, now_ns: u64) -> bool {
         let mut databases = self.0.borrow_mut();
-        let until = now_ns + WATCHED.as_nanos() as u64;
-        if databases.get(database).is_some_and(|known| until <= *known) {
+        let until = now_ns + WATCH_DURATION.as_nanos() as u64;
+        if databases.get(database).is_some_and(|expiry| until <= *expiry) {
             return false;
         }
         if databases.len() >= DATABASES_MAX {
@@ -48,38 +48,38 @@ impl Watch {
         if databases.len() >= DATABASES_MAX && !databases.contains_key(database) {
             return false;
         }
-        databases.insert(database.to_owned(), until + TOLD_EVERY.as_nanos() as u64);
+        databases.insert(database.to_owned(), until + RENEW_INTERVAL.as_nanos() as u64);
         true
     }
 }
 
 impl Http {
     /// Returns whether bodies for `database` must be buffered because of recent rejections.
-    pub(crate) fn wants_whole_bodies(&self, database: &str) -> bool {
-        self.watch.covers(database, self.cores.runtime().monotonic_ns())
+    pub(crate) fn should_buffer_bodies(&self, database: &str) -> bool {
+        self.reject_watch.covers(database, self.cores.runtime().monotonic_ns())
     }
 
     /// Watches `database` after a rejection on any core. Returns whether the watch was started or renewed.
     pub fn watch_rejects(&self, database: &str) -> bool {
-        self.watch.begin(database, self.cores.runtime().monotonic_ns())
+        self.reject_watch.begin(database, self.cores.runtime().monotonic_ns())
     }
 
     /// Records the rejected lines of a write, if any. `body` is `None` if it was streamed.
-    pub(crate) fn note_rejects(
+    pub(crate) fn record_rejects(
         &self,
         head: &Head,
         request: &WriteRequest<'_>,
         body: Option<&[u8]>,
         written: &Result<Written, WriteError>,
     ) {
-        if is_refusal(written) && self.watch_rejects(request.database) {
+        if is_rejection(written) && self.watch_rejects(request.database) {
             let (cores, database) = (self.cores.clone(), request.database.to_owned());
             self.cores.runtime().spawn(Priority::Control, async move {
-                cores.ask_others(|| CoreRequest::WatchRejects(database.clone())).await;
+                cores.broadcast(|| CoreRequest::WatchRejects(database.clone())).await;
             });
         }
         if let Some(body) = body {
-            self.writer.rejects.note_lines(request, written, body, || senders(head));
+            self.writer.rejects.record_lines(request, written, body, || senders(head));
         }
     }
 }
@@ -87,8 +87,8 @@ impl Http {
 /// Returns the client's address and its username, if given.
 pub(crate) fn senders(head: &Head) -> Senders {
     match head.parameters.get("u") {
-        "" => Senders::one(&auth::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
-        user => Senders::one(user, head.peer),
+        "" => Senders::single(&auth::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
+        user => Senders::single(user, head.peer),
     }
 }
 
@@ -97,17 +97,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_is_told_once_a_minute_and_a_watch_lasts_an_hour() {
-        let (watch, second) = (Watch::default(), 1_000_000_000);
-        let told = (0..600).filter(|at| watch.begin("db", at * second)).count();
-        assert_eq!(told, 10);
+    fn watch_renews_once_a_minute_and_lasts_an_hour() {
+        let (watch, second) = (RejectWatch::default(), 1_000_000_000);
+        let renewals = (0..600).filter(|at| watch.begin("db", at * second)).count();
+        assert_eq!(renewals, 10);
         assert!(watch.covers("db", (599 + 3_599) * second) && !watch.covers("other", 0));
         assert!(!watch.covers("db", (599 + 3_661) * second));
     }
 
     #[test]
-    fn of_too_many_databases_those_that_are_watched_stay() {
-        let (watch, hours) = (Watch::default(), 3_600_000_000_000);
+    fn existing_watches_survive_the_database_limit() {
+        let (watch, hours) = (RejectWatch::default(), 3_600_000_000_000);
         assert!((0..DATABASES_MAX).all(|at| watch.begin(&at.to_string(), 0)));
         assert!(!watch.begin("more", 1) && !watch.covers("more", 2) && watch.covers("0", 2));
         assert!(watch.begin("0", hours), "an existing watch is renewed");

@@ -2,7 +2,7 @@
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
-use tidemark_net::http1::Answer;
+use tidemark_net::http1::ResponseBody;
 use tidemark_query::encode::{self, Format};
 use tidemark_runtime::Runtime;
 
@@ -23,33 +23,37 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Builds a response with a buffered body.
-pub fn whole(status: u16, content_type: HeaderValue, body: impl Into<bytes::Bytes>) -> Response<Answer> {
-    let mut reply = Response::new(Answer::whole(body));
+pub fn with_body(
+    status: u16,
+    content_type: HeaderValue,
+    body: impl Into<bytes::Bytes>,
+) -> Response<ResponseBody> {
+    let mut reply = Response::new(ResponseBody::full(body));
     *reply.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     reply.headers_mut().insert(header::CONTENT_TYPE, content_type);
     reply
 }
 
 /// Builds a 204 response. It has a `Content-Type` to match InfluxDB.
-pub fn no_content() -> Response<Answer> {
-    let mut reply = Response::new(Answer::empty());
+pub fn no_content() -> Response<ResponseBody> {
+    let mut reply = Response::new(ResponseBody::empty());
     *reply.status_mut() = StatusCode::NO_CONTENT;
     reply.headers_mut().insert(header::CONTENT_TYPE, JSON);
     reply
 }
 
 /// Builds a plain-text error, as used for unknown paths and methods.
-pub fn text_error(status: u16, text: &'static str) -> Response<Answer> {
-    let mut reply = whole(status, TEXT, text);
+pub fn text_error(status: u16, text: &'static str) -> Response<ResponseBody> {
+    let mut reply = with_body(status, TEXT, text);
     reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     reply
 }
 
 /// Builds an error in the requested format and repeats the message in a header. A 401 carries the realm
 /// instead.
-pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<Answer> {
+pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<ResponseBody> {
     let content_type = HeaderValue::from_static(format.content_type());
-    let mut reply = whole(error.status, content_type, encode::refusal(format, &error.text));
+    let mut reply = with_body(error.status, content_type, encode::error_body(format, &error.text));
     let headers = reply.headers_mut();
     if error.status == 401 {
         if let Ok(value) = HeaderValue::from_str(&format!("Basic realm=\"{realm}\"")) {
@@ -102,9 +106,9 @@ pub fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
 
 /// Returns the client's request ID, or generates one formatted as a version 1 UUID.
 pub fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue {
-    let given = headers.get(X_REQUEST_ID).or_else(|| headers.get(REQUEST_ID));
-    if let Some(given) = given.filter(|given| !given.is_empty()) {
-        return given.clone();
+    let supplied = headers.get(X_REQUEST_ID).or_else(|| headers.get(REQUEST_ID));
+    if let Some(supplied) = supplied.filter(|supplied| !supplied.is_empty()) {
+        return supplied.clone();
     }
     // 100-nanosecond steps since 1582-10-15.
     const GREGORIAN_OFFSET: u64 = 0x01b2_1dd2_1381_4000;
@@ -125,12 +129,12 @@ pub fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue {
 mod tests {
     use super::*;
 
-    fn error(refusal: &ApiError, realm: &str) -> Response<Answer> {
-        super::error(refusal, realm, Format::Json { pretty: false })
+    fn error(api_error: &ApiError, realm: &str) -> Response<ResponseBody> {
+        super::error(api_error, realm, Format::Json { pretty: false })
     }
 
     #[test]
-    fn an_error_stands_in_body_and_header() {
+    fn error_message_is_copied_to_a_header() {
         let reply = error(&ApiError::bad_request("partial write:\n\"x\""), "InfluxDB");
         assert_eq!(reply.status(), 400);
         assert_eq!(reply.headers()[&ERROR], "partial write: \"x\"");

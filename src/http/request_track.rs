@@ -12,40 +12,40 @@ const SENDERS_MAX: usize = 10_000;
 
 /// One per core.
 #[derive(Default)]
-pub struct RequestTrack {
-    askers: Cell<u32>,
+pub struct RequestTracker {
+    sessions: Cell<u32>,
     /// Per sender ("user:address"): writes, queries.
     counts: RefCell<BTreeMap<String, (u64, u64)>>,
 }
 
-impl RequestTrack {
+impl RequestTracker {
     /// Counts a request if a tracking session is active.
-    pub fn note(&self, who: impl FnOnce() -> String, is_write: bool) {
-        if self.askers.get() == 0 {
+    pub fn record(&self, sender: impl FnOnce() -> String, is_write: bool) {
+        if self.sessions.get() == 0 {
             return;
         }
         let mut counts = self.counts.borrow_mut();
-        let who = who();
-        if counts.len() >= SENDERS_MAX && !counts.contains_key(&who) {
+        let sender = sender();
+        if counts.len() >= SENDERS_MAX && !counts.contains_key(&sender) {
             return;
         }
-        let count = counts.entry(who).or_default();
+        let count = counts.entry(sender).or_default();
         if is_write { count.0 += 1 } else { count.1 += 1 }
     }
 
     /// Begins or ends a session, and returns the counts so far.
     pub fn count(&self, begin: bool) -> Vec<SenderCount> {
-        let known = self.counts.borrow();
-        let counts = known.iter().map(|(who, (writes, queries))| SenderCount {
-            who: who.clone(),
+        let current = self.counts.borrow();
+        let counts = current.iter().map(|(who, (writes, queries))| SenderCount {
+            client: who.clone(),
             writes: *writes,
             queries: *queries,
         });
         let counts = counts.collect();
-        drop(known);
-        let askers = if begin { self.askers.get() + 1 } else { self.askers.get().saturating_sub(1) };
-        self.askers.set(askers);
-        if askers == 0 {
+        drop(current);
+        let sessions = if begin { self.sessions.get() + 1 } else { self.sessions.get().saturating_sub(1) };
+        self.sessions.set(sessions);
+        if sessions == 0 {
             self.counts.borrow_mut().clear();
         }
         counts
@@ -53,13 +53,13 @@ impl RequestTrack {
 }
 
 /// A tracking session on all cores. Dropping it ends the session.
-pub struct Counting {
+pub struct TrackingSession {
     cores: Cores,
     before: Vec<Vec<SenderCount>>,
     is_ended: bool,
 }
 
-impl Counting {
+impl TrackingSession {
     pub async fn begin(cores: &Cores) -> Self {
         let mut counting = Self { cores: cores.clone(), before: Vec::new(), is_ended: false };
         for core in 0..cores.count() {
@@ -74,9 +74,10 @@ impl Counting {
         self.is_ended = true;
         for (core, before) in self.before.iter().enumerate() {
             for count in self.cores.count_senders(core, false).await.unwrap_or_default() {
-                let known = before.iter().find(|known| known.who == count.who);
-                let (writes, queries) = known.map_or((0, 0), |known| (known.writes, known.queries));
-                let sum = all.entry(count.who).or_default();
+                let baseline = before.iter().find(|baseline| baseline.client == count.client);
+                let (writes, queries) =
+                    baseline.map_or((0, 0), |baseline| (baseline.writes, baseline.queries));
+                let sum = all.entry(count.client).or_default();
                 sum.0 += count.writes - writes;
                 sum.1 += count.queries - queries;
             }
@@ -86,7 +87,7 @@ impl Counting {
     }
 }
 
-impl Drop for Counting {
+impl Drop for TrackingSession {
     fn drop(&mut self) {
         if self.is_ended {
             return;
@@ -105,16 +106,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_counted_only_while_somebody_asks() {
-        let track = RequestTrack::default();
-        track.note(|| "a".into(), true);
+    fn requests_are_counted_only_during_a_session() {
+        let track = RequestTracker::default();
+        track.record(|| "a".into(), true);
         assert_eq!(track.count(true), vec![]);
-        track.note(|| "a".into(), true);
-        track.note(|| "a".into(), false);
+        track.record(|| "a".into(), true);
+        track.record(|| "a".into(), false);
         track.count(true);
-        track.note(|| "b".into(), false);
+        track.record(|| "b".into(), false);
         let counts = track.count(false);
-        assert_eq!(counts[0], SenderCount { who: "a".into(), writes: 1, queries: 1 });
+        assert_eq!(counts[0], SenderCount { client: "a".into(), writes: 1, queries: 1 });
         assert_eq!(track.count(false).len(), 2);
         assert_eq!(track.count(true), vec![]);
     }

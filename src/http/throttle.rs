@@ -13,14 +13,14 @@ use crate::error::ApiError;
 
 pub struct Throttle {
     /// Permits for concurrent writes, or `None` for no limit.
-    places: Option<Pool>,
+    permits: Option<Pool>,
     waiting_max: u64,
     waiting: Rc<Cell<u64>>,
     wait_max: Duration,
 }
 
 /// Permission to run one write, released on drop.
-pub struct Place(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
+pub struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
 
 struct Waiting(Rc<Cell<u64>>);
 
@@ -33,9 +33,9 @@ impl Drop for Waiting {
 impl Throttle {
     pub fn new(config: &tidemark_config::Http, cores: usize) -> Self {
         let share = |total: u64| total.div_ceil(cores.max(1) as u64);
-        let places = share(config.max_concurrent_write_limit);
+        let permits = share(config.max_concurrent_write_limit);
         Self {
-            places: (places > 0).then(|| Pool::new(places)),
+            permits: (permits > 0).then(|| Pool::new(permits)),
             waiting_max: share(config.max_enqueued_write_limit),
             waiting: Rc::default(),
             wait_max: config.enqueued_write_timeout.std(),
@@ -43,23 +43,23 @@ impl Throttle {
     }
 
     /// Waits for a permit. Fails if the queue is full or the wait times out.
-    pub async fn enter(&self, runtime: &Runtime) -> Result<Place, ApiError> {
-        let Some(places) = &self.places else { return Ok(Place(None)) };
-        if let Ok(place) = places.try_reserve(1) {
-            return Ok(Place(Some(place)));
+    pub async fn acquire(&self, runtime: &Runtime) -> Result<WritePermit, ApiError> {
+        let Some(permits) = &self.permits else { return Ok(WritePermit(None)) };
+        if let Ok(permit) = permits.try_reserve(1) {
+            return Ok(WritePermit(Some(permit)));
         }
         if self.waiting.get() >= self.waiting_max {
             return Err(ApiError::overload("request throttled, queue full"));
         }
         self.waiting.set(self.waiting.get() + 1);
         let _waiting = Waiting(Rc::clone(&self.waiting));
-        let place = if self.wait_max.is_zero() {
-            Some(places.reserve(1).await)
+        let permit = if self.wait_max.is_zero() {
+            Some(permits.reserve(1).await)
         } else {
-            runtime.timeout(self.wait_max, places.reserve(1)).await
+            runtime.timeout(self.wait_max, permits.reserve(1)).await
         };
-        match place {
-            Some(Ok(place)) => Ok(Place(Some(place))),
+        match permit {
+            Some(Ok(permit)) => Ok(WritePermit(Some(permit))),
             _ => Err(ApiError::overload("request throttled, exceeds timeout")),
         }
     }
@@ -73,21 +73,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beyond_the_limits_a_write_waits_then_is_refused() {
+    fn excess_writes_are_queued_then_rejected() {
         let simulation = Simulation::new(1);
         let runtime = simulation.runtime();
         simulation.block_on(async move {
             let throttle = Throttle {
-                places: Some(Pool::new(1)),
+                permits: Some(Pool::new(1)),
                 waiting_max: 1,
                 waiting: Rc::default(),
                 wait_max: Duration::from_secs(30),
             };
-            let first = throttle.enter(&runtime).await.ok();
-            let second = throttle.enter(&runtime);
+            let first = throttle.acquire(&runtime).await.ok();
+            let second = throttle.acquire(&runtime);
             let third = async {
                 runtime.sleep(Duration::from_secs(1)).await;
-                throttle.enter(&runtime).await.err().map(|error| error.text)
+                throttle.acquire(&runtime).await.err().map(|error| error.text)
             };
             let (second, third) = futures_lite::future::zip(second, third).await;
             assert_eq!(
@@ -96,7 +96,7 @@ mod tests {
             );
             assert_eq!(third.as_deref(), Some("request throttled, queue full"));
             drop(first);
-            assert!(throttle.enter(&runtime).await.is_ok());
+            assert!(throttle.acquire(&runtime).await.is_ok());
         });
     }
 }

@@ -22,12 +22,12 @@ use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::codec::{decode_command, encode_data};
 use tidemark_meta::{Command, MetaError};
-use tidemark_net::http1::{Answer, RequestBody};
+use tidemark_net::http1::{RequestBody, ResponseBody};
 
-use super::origin::is_from_another_site;
+use super::origin::is_cross_site;
 use super::{Head, Http, reply};
 use crate::cluster::Nodes;
-use crate::cluster::repair::backup_source::{self, Brought, Failure};
+use crate::cluster::repair::backup_source::{self, ImportRequest, ReplicaError};
 use crate::cores::{CoreReply, CoreRequest, FileRequest};
 use crate::error::ApiError;
 
@@ -40,42 +40,51 @@ fn malformed(Malformed(what): Malformed) -> ApiError {
 }
 
 impl Http {
-    pub(crate) async fn moving(self: &Rc<Self>, head: &Head, body: RequestBody) -> Result<Response<Answer>> {
-        if is_from_another_site(&head.parts.method, &head.parts.headers) {
+    pub(crate) async fn migration(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<ResponseBody>> {
+        if is_cross_site(&head.parts.method, &head.parts.headers) {
             return Err(ApiError::forbidden("cross-site requests to /move are not allowed"));
         }
         self.authorize_admin(head).await?;
-        let is_question = head.parts.method == Method::GET;
-        let answer = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
-            "catalogue" if is_question => {
+        let is_get = head.parts.method == Method::GET;
+        let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
+            "catalogue" if is_get => {
                 self.cores.catch_up().await;
                 encode_data(&self.cores.view().current())
             }
-            "catalogue" => self.change_catalogue(&self.body(head, body).await?).await?,
-            "room" => self.file(0, FileRequest::Room).await?,
-            "moment" => binary::bytes_of(&backup_source::moment(&self.cores, self.nodes()).await),
+            "catalogue" => self.apply_meta_command(&self.read_body(head, body).await?).await?,
+            "room" => self.file_request(0, FileRequest::FreeSpace).await?,
+            "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
-                let (shard, clock) = (shard_of(head)?, number(head, "clock")?);
-                binary::bytes_of(&backup_source::list(&self.cores, self.nodes(), shard, clock).await?)
+                let (shard, clock) = (shard_parameter(head)?, number_parameter(head, "clock")?);
+                binary::encode(&backup_source::list(&self.cores, self.nodes(), shard, clock).await?)
             }
-            _ if is_question => {
-                let (shard, node) = (shard_of(head)?, NodeId(number(head, "node")?));
-                let piece = (number(head, "name")?, number(head, "offset")?, number(head, "length")?);
-                backup_source::read(&self.cores, self.nodes(), node, shard, piece).await?
+            _ if is_get => {
+                let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));
+                let range = (
+                    number_parameter(head, "name")?,
+                    number_parameter(head, "offset")?,
+                    number_parameter(head, "length")?,
+                );
+                backup_source::read(&self.cores, self.nodes(), node, shard, range).await?
             }
             path => {
-                let (shard, node) = (shard_of(head)?, NodeId(number(head, "node")?));
-                let brought = self.brought(path, head, body).await?;
-                backup_source::bring(&self.cores, self.nodes(), node, shard, brought).await?
+                let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));
+                let import = self.parse_import_request(path, head, body).await?;
+                backup_source::import(&self.cores, self.nodes(), node, shard, import).await?
             }
         };
-        Ok(reply::whole(200, BYTES, answer))
+        Ok(reply::with_body(200, BYTES, payload))
     }
 
-    async fn change_catalogue(&self, body: &[u8]) -> Result<Vec<u8>> {
+    async fn apply_meta_command(&self, body: &[u8]) -> Result<Vec<u8>> {
         let mut command = decode_command(body).map_err(malformed)?;
         match &mut command {
-            Command::CreateShardGroup { slices, .. } | Command::CreateShardGroupOver { slices, .. } => {
+            Command::CreateShardGroup { shards_per_node: slices, .. }
+            | Command::CreateShardGroupWithRange { shards_per_node: slices, .. } => {
                 *slices = self.config.engine.slices;
             }
             Command::CreateDatabase { .. }
@@ -83,7 +92,7 @@ impl Http {
             | Command::AlterRetentionPolicy { .. }
             | Command::CreateUser { .. }
             | Command::SetPrivilege { .. }
-            | Command::NoteContinuousQueryRuns { .. }
+            | Command::RecordContinuousQueryRuns { .. }
             | Command::CreateSubscription { .. } => {}
             _ => return Err(ApiError::forbidden("this metadata command is not allowed through /move")),
         }
@@ -91,48 +100,58 @@ impl Http {
             MetaError::Unavailable(_) => ApiError::overload(error.to_string()),
             error => ApiError::bad_request(error.to_string()),
         })?;
-        Ok(binary::bytes_of(&outcome.id))
+        Ok(binary::encode(&outcome.id))
     }
 
-    async fn brought(self: &Rc<Self>, path: &str, head: &Head, body: RequestBody) -> Result<Brought> {
+    async fn parse_import_request(
+        self: &Rc<Self>,
+        path: &str,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<ImportRequest> {
         if path == "fields" {
-            return Ok(Brought::Fields(binary::whole(&self.body(head, body).await?).map_err(malformed)?));
+            return Ok(ImportRequest::Fields(
+                binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
+            ));
         }
-        let name = number(head, "name")?;
+        let name = number_parameter(head, "name")?;
         if head.parameters.find("offset").is_none() {
-            return Ok(Brought::Whole { name });
+            return Ok(ImportRequest::Finish { name });
         }
-        let offset = number(head, "offset")?;
-        Ok(Brought::Part { name, offset, bytes: self.body(head, body).await?.to_vec() })
+        let offset = number_parameter(head, "offset")?;
+        Ok(ImportRequest::Chunk { name, offset, bytes: self.read_body(head, body).await?.to_vec() })
     }
 
     fn nodes(&self) -> Option<&dyn Nodes> {
         self.executor.nodes().map(|nodes| &**nodes)
     }
 
-    async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+    async fn file_request(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.cores.call(core, CoreRequest::File(request)).await? {
-            CoreReply::File(answer) => Ok(answer?),
+            CoreReply::File(result) => Ok(result?),
             _ => Err(ApiError::internal("BUG: unexpected reply type from a core")),
         }
     }
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
+impl From<ReplicaError> for ApiError {
+    fn from(failure: ReplicaError) -> Self {
         match failure {
-            Failure::Away(why) => Self::overload(why),
-            Failure::Refused(_, EngineError::Closed) => Self::not_found("the node has no such shard"),
-            Failure::Refused(_, error) => error.into(),
+            ReplicaError::Unavailable(reason) => Self::overload(reason),
+            ReplicaError::Rejected(_, EngineError::Closed) => Self::not_found("the node has no such shard"),
+            ReplicaError::Rejected(_, error) => error.into(),
         }
     }
 }
 
-fn shard_of(head: &Head) -> Result<ShardRef> {
-    Ok(ShardRef { group: ShardGroupId(number(head, "group")?), shard: ShardId(number(head, "shard")?) })
+fn shard_parameter(head: &Head) -> Result<ShardRef> {
+    Ok(ShardRef {
+        group: ShardGroupId(number_parameter(head, "group")?),
+        shard: ShardId(number_parameter(head, "shard")?),
+    })
 }
 
-fn number(head: &Head, name: &str) -> Result<u64> {
+fn number_parameter(head: &Head, name: &str) -> Result<u64> {
     let text = head.parameters.get(name);
     text.parse().map_err(|_| ApiError::bad_request(format!("{name} is not a number: {text}")))
 }

@@ -5,19 +5,19 @@ use std::rc::Rc;
 use http::Response;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{Privilege, UserInfo};
-use tidemark_net::http1::{Answer, Body, Encoding, RequestBody, content_length, lacks_length};
+use tidemark_net::http1::{Body, Encoding, RequestBody, ResponseBody, content_length, is_length_missing};
 use tidemark_net::pool::Reservation;
 
 use super::{Head, Http, reply};
-use crate::cores::counters::{self, Active};
+use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
-use crate::write::{Consistency, Early, Owners, WriteError, WriteRequest, Written};
+use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, Written};
 
 /// Bytes of a body that `write-tracing` logs.
 const TRACED_BYTES_MAX: usize = 64 << 10;
 
 /// Bodies of at least this size are parsed as they stream in. Shorter ones usually arrive all at once.
-const EARLY_BYTES_MIN: u64 = 64 << 10;
+const STREAMING_BYTES_MIN: u64 = 64 << 10;
 
 /// The parser keeps positions in 32 bits, whatever `max-body-size` allows.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
@@ -35,8 +35,8 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
-        let _place = self.throttle.enter(self.cores.runtime()).await.inspect_err(|_| {
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let _permit = self.throttle.acquire(self.cores.runtime()).await.inspect_err(|_| {
             counters::add(&self.cores.counters().writes_throttled, 1);
         })?;
         let user = self.authenticate(head).await?;
@@ -61,7 +61,7 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let user = self.authenticate(head).await?;
         let token = head.parameters.get("precision");
         let precision = match token {
@@ -96,44 +96,45 @@ impl Http {
         target: Target<'_>,
         user: Option<UserInfo>,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let counters = self.cores.counters();
         counters::add(&counters.write_requests, 1);
-        let _active = Active::new(&counters.write_requests_active_now);
+        let _active = GaugeGuard::new(&counters.write_requests_active_now);
         let started_ns = self.cores.runtime().monotonic_ns();
 
         self.authorize_console_change(head)?;
-        let consistency = self.authorized_target(head, &target, user).await?;
-        let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= EARLY_BYTES_MIN);
+        let consistency = self.authorize_target(head, &target, user).await?;
+        let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= STREAMING_BYTES_MIN);
         if is_long
-            && Encoding::of(&head.parts.headers) == Encoding::Identity
+            && Encoding::from_headers(&head.parts.headers) == Encoding::Identity
             && !self.config.http.write_tracing
-            && !self.wants_whole_bodies(target.database)
-            && let Some(early) = self.writer.begin(self.request(&target, consistency, head))
+            && !self.should_buffer_bodies(target.database)
+            && let Some(streaming) =
+                self.writer.begin_streaming(self.write_request(&target, consistency, head))
         {
-            let written = self.write_early(head, body, early).await?;
-            self.note_rejects(head, &self.request(&target, consistency, head), None, &written);
-            let written = self.count(written);
+            let written = self.write_streaming(head, body, streaming).await?;
+            self.record_rejects(head, &self.write_request(&target, consistency, head), None, &written);
+            let written = self.record_write_result(written);
             counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
-        let body = self.body(head, body).await?;
+        let body = self.read_body(head, body).await?;
         if self.config.http.write_tracing {
             let text = String::from_utf8_lossy(&body[..body.len().min(TRACED_BYTES_MAX)]);
             tracing::info!(database = target.database, bytes = body.len(), body = %text, "write body received");
         }
         counters::add(&counters.write_request_bytes, body.len() as u64);
-        let request = self.request(&target, consistency, head);
+        let request = self.write_request(&target, consistency, head);
         let written = self.writer.write_lines(&request, &body).await;
-        self.note_rejects(head, &request, Some(&*body), &written);
-        let written = self.count(written);
+        self.record_rejects(head, &request, Some(&*body), &written);
+        let written = self.record_write_result(written);
         counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
     }
 
     /// Checks the database, privilege and consistency level, in InfluxDB's order. Authenticate first, so that
     /// anonymous clients cannot discover which databases exist.
-    pub(crate) async fn authorized_target(
+    pub(crate) async fn authorize_target(
         &self,
         head: &Head,
         target: &Target<'_>,
@@ -155,7 +156,7 @@ impl Http {
         Ok(Consistency::from_token(token).ok_or(WriteError::InvalidConsistency)?)
     }
 
-    pub(crate) fn request<'t>(
+    pub(crate) fn write_request<'t>(
         &self,
         target: &Target<'t>,
         consistency: Consistency,
@@ -175,24 +176,24 @@ impl Http {
 
     /// Parses a body as it streams in. The outer error means that reading the body failed and nothing was
     /// stored.
-    async fn write_early(
+    async fn write_streaming(
         &self,
         head: &Head,
         body: RequestBody,
-        mut early: Early<'_, '_, Owners>,
+        mut streaming: StreamingWrite<'_, '_, WriteBackend>,
     ) -> Result<Result<Written, WriteError>, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
-        let mut pieces = body.pieces(limit, reservation);
-        while let Some(piece) =
-            early.next(pieces.next()).await.inspect_err(|error| self.note_refusal(error))?
+        let mut chunks = body.into_chunks(limit, reservation);
+        while let Some(chunk) =
+            streaming.next(chunks.next()).await.inspect_err(|error| self.record_body_error(error))?
         {
-            early.push(&piece).await;
+            streaming.push(&chunk).await;
         }
-        counters::add(&self.cores.counters().write_request_bytes, pieces.bytes());
-        Ok(early.finish().await)
+        counters::add(&self.cores.counters().write_request_bytes, chunks.bytes());
+        Ok(streaming.finish().await)
     }
 
-    pub(crate) fn count(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {
+    pub(crate) fn record_write_result(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {
         let counters = self.cores.counters();
         match written {
             Ok(written) => {
@@ -214,15 +215,15 @@ impl Http {
     }
 
     /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
-    pub(crate) async fn body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
+    pub(crate) async fn read_body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
-        let collected = body.collect(Encoding::of(&head.parts.headers), limit, reservation).await;
-        Ok(collected.inspect_err(|error| self.note_refusal(error))?)
+        let collected = body.collect(Encoding::from_headers(&head.parts.headers), limit, reservation).await;
+        Ok(collected.inspect_err(|error| self.record_body_error(error))?)
     }
 
     /// Returns the body's size limit and its initial memory reservation.
     async fn reserve(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
-        if lacks_length(&head.parts) {
+        if is_length_missing(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));
         }
         let limit = match self.config.http.max_body_size.0 {
@@ -230,20 +231,20 @@ impl Http {
             limit => limit.min(BODY_BYTES_MAX),
         };
         let headers = &head.parts.headers;
-        let first = RequestBody::first_reservation(headers, limit)?;
+        let first = RequestBody::initial_reservation(headers, limit)?;
         let wait_max = self.config.coordinator.write_timeout.std();
         let reserved = self.cores.runtime().timeout(wait_max, self.bodies.reserve(first)).await;
-        let refused = || counters::add(&self.cores.counters().bodies_refused, 1);
+        let count_rejection = || counters::add(&self.cores.counters().bodies_refused, 1);
         match reserved {
-            Some(reserved) => Ok((limit, reserved.inspect_err(|_| refused())?)),
+            Some(reserved) => Ok((limit, reserved.inspect_err(|_| count_rejection())?)),
             None => {
-                refused();
+                count_rejection();
                 Err(ApiError::overload("timed out waiting for memory for the request body"))
             }
         }
     }
 
-    fn note_refusal(&self, error: &tidemark_net::Error) {
+    fn record_body_error(&self, error: &tidemark_net::Error) {
         if matches!(error, tidemark_net::Error::PoolFull { .. }) {
             counters::add(&self.cores.counters().bodies_refused, 1);
         }
@@ -256,7 +257,7 @@ impl Http {
         let Some(user) = user else {
             return Err(ApiError::forbidden(format!("user is required to write to database \"{database}\"")));
         };
-        if user.may(Privilege::Write, database) {
+        if user.is_authorized(Privilege::Write, database) {
             return Ok(());
         }
         counters::add(&self.cores.counters().auth_failures, 1);

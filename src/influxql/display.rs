@@ -62,11 +62,11 @@ fn list(f: &mut Formatter<'_>, items: impl IntoIterator<Item: Display>) -> Resul
     Ok(())
 }
 
-fn clause<T: Display>(f: &mut Formatter<'_>, words: &str, items: &[T]) -> Result {
+fn clause<T: Display>(f: &mut Formatter<'_>, prefix: &str, items: &[T]) -> Result {
     if items.is_empty() {
         return Ok(());
     }
-    f.write_str(words)?;
+    f.write_str(prefix)?;
     list(f, items)
 }
 
@@ -436,17 +436,17 @@ impl Display for TagKeyMatch {
 
 impl Display for ShowCardinality {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let what = match &self.of {
-            CardinalityOf::Series => "SERIES",
-            CardinalityOf::Measurement => "MEASUREMENT",
-            CardinalityOf::TagKey => "TAG KEY",
-            CardinalityOf::TagValues(_) => "TAG VALUES",
-            CardinalityOf::FieldKey => "FIELD KEY",
+        let subject = match &self.subject {
+            CardinalitySubject::Series => "SERIES",
+            CardinalitySubject::Measurement => "MEASUREMENT",
+            CardinalitySubject::TagKey => "TAG KEY",
+            CardinalitySubject::TagValues(_) => "TAG VALUES",
+            CardinalitySubject::FieldKey => "FIELD KEY",
         };
-        write!(f, "SHOW {what}{} CARDINALITY", if self.exact { " EXACT" } else { "" })?;
+        write!(f, "SHOW {subject}{} CARDINALITY", if self.exact { " EXACT" } else { "" })?;
         on(f, &self.database)?;
         clause(f, " FROM ", &self.sources)?;
-        if let CardinalityOf::TagValues(keys) = &self.of {
+        if let CardinalitySubject::TagValues(keys) = &self.subject {
             write!(f, " WITH KEY {keys}")?;
         }
         condition(f, self.condition.as_ref())?;
@@ -472,8 +472,9 @@ impl Display for CreateDatabase {
             write!(f, " REPLICATION {replication}")?;
         }
         // WITH needs at least one option, so print a zero shard duration if there is no other.
-        let alone = policy.duration.is_none() && policy.replication.is_none() && policy.name.is_none();
-        if policy.shard_duration > 0 || alone {
+        let is_only_option =
+            policy.duration.is_none() && policy.replication.is_none() && policy.name.is_none();
+        if policy.shard_duration > 0 || is_only_option {
             write!(f, " SHARD DURATION {}", database_duration(policy.shard_duration))?;
         }
         match &policy.name {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_in_every_unit() {
+    fn parses_every_duration_unit() {
         let cases = [
             ("10ns", 10),
             ("10u", 10_000),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_printed_both_ways() {
+    fn formats_durations_in_influxql_and_go_style() {
         let cases = [
             (0, "0s", "0s"),
             (90 * MINUTE, "90m", "1h30m0s"),
@@ -135,8 +135,8 @@ mod tests {
             (17, "17ns", "17ns"),
             (HOUR + 1, "3600000000001ns", "1h0m0.000000001s"),
         ];
-        for (nanoseconds, ours, go) in cases {
-            assert_eq!(format_duration(nanoseconds), ours);
+        for (nanoseconds, influxql, go) in cases {
+            assert_eq!(format_duration(nanoseconds), influxql);
             assert_eq!(format_duration_go(nanoseconds), go);
         }
     }

@@ -10,7 +10,7 @@ const TEXT_BYTES_MAX: usize = 1_000;
 const FOUND: &str = "found ";
 
 /// Truncates text that is too long for an error message, and appends an ellipsis.
-pub fn shortened(mut text: String) -> String {
+pub fn truncate_for_error(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         text.push('…');
@@ -29,7 +29,7 @@ impl ParseError {
     /// `found X, expected A, B at line L, char C`.
     pub(super) fn expected(found: &Lexeme, expected: &[&str]) -> Self {
         let text = found.found();
-        let text = shortened(if text.contains("://") { redact_url(text) } else { text.to_owned() });
+        let text = truncate_for_error(if text.contains("://") { redact_url(text) } else { text.to_owned() });
         let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
         Self { found: Some((found.position, text.len())), ..Self::at(found.position, &message) }
     }
@@ -45,7 +45,7 @@ impl ParseError {
     }
 
     pub(super) fn at(position: Position, message: &str) -> Self {
-        let message = shortened(message.to_owned());
+        let message = truncate_for_error(message.to_owned());
         Self {
             message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1),
             found: None,
@@ -53,7 +53,7 @@ impl ParseError {
     }
 
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: shortened(message.into()), found: None }
+        Self { message: truncate_for_error(message.into()), found: None }
     }
 
     pub fn message(&self) -> &str {

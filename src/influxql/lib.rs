@@ -25,7 +25,7 @@ mod tests;
 
 pub use ast::*;
 pub use display::{quote_ident, quote_string};
-pub use error::{ParseError, shortened};
+pub use error::{ParseError, truncate_for_error};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
@@ -42,14 +42,14 @@ pub fn fuzz(text: &str) {
     let Ok(query) = parse_query(text, &Parameters::new()) else { return };
     for statement in &query.statements {
         // Statements with redacted passwords cannot round-trip.
-        let hidden = match statement {
+        let is_redacted = match statement {
             Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
             Statement::CreateSubscription(create) => {
                 create.destinations.iter().any(|url| redact_url(url) != *url)
             }
             _ => false,
         };
-        if !hidden {
+        if !is_redacted {
             let text = statement.to_string();
             assert_eq!(
                 parse_statement(&text).as_ref(),

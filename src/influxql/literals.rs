@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn literals_leave_names_and_patterns_stay() {
+    fn literals_are_replaced_but_names_and_regexes_remain() {
         for (text, want) in [
             (
                 "SELECT mean(v), percentile(v, 99) FROM \"1 m\"",

@@ -28,25 +28,25 @@ impl Parameter {
     /// Converts the object form `{kind: value}`. `value` is the JSON string, number or boolean.
     pub fn typed(kind: &str, value: Self) -> Self {
         let type_name = value.go_type();
-        let wrong = |what: &str| Self::Invalid(format!("{what}, got {type_name}"));
+        let type_error = |message: &str| Self::Invalid(format!("{message}, got {type_name}"));
         match (kind, value) {
             ("identifier", Self::String(text)) => Self::Identifier(text),
-            ("identifier", _) => wrong("identifier must be a string value"),
+            ("identifier", _) => type_error("identifier must be a string value"),
             ("regex", Self::String(text)) => Self::Regex(text),
-            ("regex", _) => wrong("regex literal must be a string value"),
+            ("regex", _) => type_error("regex literal must be a string value"),
             ("string", Self::String(text)) => Self::String(text),
-            ("string", _) => wrong("string literal must be a string value"),
+            ("string", _) => type_error("string literal must be a string value"),
             ("float" | "number", Self::Number(number)) => Self::Number(number),
             ("float" | "number", Self::Integer(integer)) => Self::Number(integer as f64),
-            ("float", _) => wrong("float literal must be a float value"),
-            ("number", _) => wrong("number literal must be a float value"),
+            ("float", _) => type_error("float literal must be a float value"),
+            ("number", _) => type_error("number literal must be a float value"),
             ("integer" | "int", Self::Integer(integer)) => Self::Integer(integer),
-            ("integer" | "int", _) => wrong("integer literal must be an integer value"),
+            ("integer" | "int", _) => type_error("integer literal must be an integer value"),
             ("boolean", Self::Boolean(boolean)) => Self::Boolean(boolean),
-            ("boolean", _) => wrong("boolean literal must be a boolean value"),
+            ("boolean", _) => type_error("boolean literal must be a boolean value"),
             ("duration", Self::String(text)) => Self::Duration(text),
             ("duration", Self::Integer(nanoseconds)) => Self::Duration(format_duration(nanoseconds)),
-            ("duration", _) => wrong("duration literal must be a string or integer value"),
+            ("duration", _) => type_error("duration literal must be a string or integer value"),
             (kind, _) => Self::Invalid(format!("unknown bind object type: {kind}")),
         }
     }

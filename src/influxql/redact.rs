@@ -19,7 +19,7 @@ const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
 pub fn redact_passwords(text: &str) -> String {
-    let mut secrets = in_urls(text);
+    let mut secrets = all_url_secrets(text);
     let lower = text.to_ascii_lowercase();
     let clause = first_secret_clause(&lower);
     let may_set_password =
@@ -29,16 +29,16 @@ pub fn redact_passwords(text: &str) -> String {
     } else if clause.is_some() || lower.split(';').any(may_set_password) {
         let spans = spans(text);
         secrets.extend(user_passwords(text, &lower, &spans));
-        secrets.extend(in_user_statements(&lower, &spans));
-        secrets.extend(in_destinations(&lower, &spans));
+        secrets.extend(user_statement_secrets(&lower, &spans));
+        secrets.extend(destination_secrets(&lower, &spans));
     }
-    replaced(text, secrets)
+    redact_ranges(text, secrets)
 }
 
 /// Returns the URL with [`REDACTED`] in place of its password and of its `p` parameter. The URL may be
 /// invalid.
 pub fn redact_url(url: &str) -> String {
-    replaced(url, in_url(url, 0..url.len()))
+    redact_ranges(url, url_secrets(url, 0..url.len()))
 }
 
 /// Returns whether the text may have a clause that takes a secret, as a literal or as a bound parameter.
@@ -52,7 +52,7 @@ fn first_secret_clause(lower: &str) -> Option<usize> {
 }
 
 /// Replaces the ranges, which may overlap.
-fn replaced(text: &str, mut secrets: Vec<Range<usize>>) -> String {
+fn redact_ranges(text: &str, mut secrets: Vec<Range<usize>>) -> String {
     secrets.sort_unstable_by_key(|secret| secret.start);
     let mut out = String::with_capacity(text.len());
     let mut copied = 0;
@@ -67,7 +67,7 @@ fn replaced(text: &str, mut secrets: Vec<Range<usize>>) -> String {
 }
 
 /// Finds the secrets of the URL at `text[url]`.
-fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
+fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
     let start = url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len());
     let rest = &text[start..url.end];
@@ -95,7 +95,7 @@ fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
 
 /// Finds the secrets of all URLs with a scheme. A quoted URL ends at its closing quote, any other at white
 /// space.
-fn in_urls(text: &str) -> Vec<Range<usize>> {
+fn all_url_secrets(text: &str) -> Vec<Range<usize>> {
     let (mut secrets, mut at) = (Vec::new(), 0);
     while let Some(found) = text[at..].find("://").map(|found| at + found) {
         let before = text[at..found].trim_end_matches(|char: char| char.is_ascii_alphanumeric());
@@ -107,20 +107,20 @@ fn in_urls(text: &str) -> Vec<Range<usize>> {
             is_end
         });
         at = length.map_or(text.len(), |length| found + length);
-        secrets.extend(in_url(text, found..at));
+        secrets.extend(url_secrets(text, found..at));
     }
     secrets
 }
 
 /// Finds the secrets of subscription destinations, which may lack a scheme.
-fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let (mut secrets, mut is_inside) = (Vec::new(), false);
     for Span { range, kind } in spans {
         match kind {
             SpanKind::Keyword => is_inside |= &lower[range.clone()] == "destinations",
             SpanKind::Semicolon => is_inside = false,
             SpanKind::String | SpanKind::QuotedName if is_inside => {
-                secrets.extend(in_url(lower, range.start + 1..range.end - 1));
+                secrets.extend(url_secrets(lower, range.start + 1..range.end - 1));
             }
             _ => {}
         }
@@ -130,7 +130,7 @@ fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
 
 /// Finds the quoted values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are
 /// passwords even if the keyword `PASSWORD` is misspelled or missing.
-fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
     for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
         let mut rest =
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_do_not_survive() {
+    fn passwords_are_redacted() {
         let cases = [
             ("CREATE USER a WITH PASSWORD 'x y'", "CREATE USER a WITH PASSWORD [REDACTED]"),
             (
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_and_malformed_statements_lose_their_secrets() {
+    fn urls_and_malformed_statements_are_redacted() {
         let create = "CREATE SUBSCRIPTION s ON d.r DESTINATIONS ALL";
         // Each case is the prefix, the secret and the suffix.
         for (before, secret, after) in [
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_keeps_everything_but_its_secrets() {
+    fn redact_url_removes_only_secrets() {
         for (url, expected) in [
             ("http://me:x@h:1/a@b", "http://me:[REDACTED]@h:1/a@b"),
             ("http://me:12/x@h", "http://me:[REDACTED]@h"),

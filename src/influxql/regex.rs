@@ -24,7 +24,7 @@ const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 #[derive(Debug)]
 pub enum Pattern {
     /// A pattern that only matches a fixed set of complete strings.
-    Texts(HashSet<Vec<u8>>),
+    Literals(HashSet<Vec<u8>>),
     Regex(regex::bytes::Regex),
 }
 
@@ -32,7 +32,7 @@ impl Pattern {
     /// Returns whether the pattern matches anywhere in `text`.
     pub fn is_match(&self, text: &[u8]) -> bool {
         match self {
-            Self::Texts(texts) => texts.contains(text),
+            Self::Literals(literals) => literals.contains(text),
             Self::Regex(regex) => regex.is_match(text),
         }
     }
@@ -50,25 +50,25 @@ impl Regex {
 
     /// Returns the alternatives if the pattern is an anchored list of literals, such as `^(a|b\.c)$`.
     /// Dashboards send the selected values of a variable in this form, sometimes thousands of them.
-    pub fn texts(&self) -> Option<Vec<String>> {
-        texts(&self.pattern)
+    pub fn literals(&self) -> Option<Vec<String>> {
+        parse_literals(&self.pattern)
     }
 }
 
 /// Compiles an InfluxQL pattern. Error messages match Go's.
 pub fn compile(pattern: &str) -> Result<Pattern, String> {
-    if let Some(texts) = texts(pattern) {
-        return Ok(Pattern::Texts(texts.into_iter().map(String::into_bytes).collect()));
+    if let Some(literals) = parse_literals(pattern) {
+        return Ok(Pattern::Literals(literals.into_iter().map(String::into_bytes).collect()));
     }
     let bytes_max = (REGEX_BYTES_PER_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
     regex::bytes::RegexBuilder::new(&translate(pattern))
         .size_limit(bytes_max)
         .build()
         .map(Pattern::Regex)
-        .map_err(|error| format!("error parsing regexp: {}", explain(pattern, &error)))
+        .map_err(|error| format!("error parsing regexp: {}", error_message(pattern, &error)))
 }
 
-fn texts(pattern: &str) -> Option<Vec<String>> {
+fn parse_literals(pattern: &str) -> Option<Vec<String>> {
     let inner = pattern.strip_prefix('^')?.strip_suffix('$')?;
     let group =
         inner.strip_prefix("(?:").or_else(|| inner.strip_prefix('(')).map(|group| group.strip_suffix(')'));
@@ -76,18 +76,18 @@ fn texts(pattern: &str) -> Option<Vec<String>> {
         None => (inner, false),
         Some(group) => (group?, true),
     };
-    let (mut texts, mut text) = (Vec::new(), String::new());
+    let (mut literals, mut text) = (Vec::new(), String::new());
     let mut chars = list.chars();
     while let Some(char) = chars.next() {
         match char {
-            '|' if is_group => texts.push(std::mem::take(&mut text)),
+            '|' if is_group => literals.push(std::mem::take(&mut text)),
             '\\' => text.push(chars.next().filter(char::is_ascii_punctuation)?),
             '.' | '+' | '*' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '^' | '$' | '|' => return None,
             char => text.push(char),
         }
     }
-    texts.push(text);
-    Some(texts)
+    literals.push(text);
+    Some(literals)
 }
 
 fn translate(pattern: &str) -> String {
@@ -98,7 +98,7 @@ fn translate(pattern: &str) -> String {
     let mut class_is_empty = false;
     while let Some(char) = rest.chars().next() {
         let tail = &rest[char.len_utf8()..];
-        let mut taken = char.len_utf8();
+        let mut consumed = char.len_utf8();
         let mut first_in_class = false;
         match char {
             '\\' => {
@@ -106,13 +106,13 @@ fn translate(pattern: &str) -> String {
                     out.push('\\');
                     break;
                 };
-                taken += next.len_utf8();
+                consumed += next.len_utf8();
                 match (next, in_class) {
                     ('Q', false) => {
                         let quoted = &tail[1..];
                         let end = quoted.find("\\E").unwrap_or(quoted.len());
                         out.push_str(&regex::escape(&quoted[..end]));
-                        taken += end + if end < quoted.len() { 2 } else { 0 };
+                        consumed += end + if end < quoted.len() { 2 } else { 0 };
                     }
                     ('d', _) => out.push_str("[0-9]"),
                     ('D', _) => out.push_str("[^0-9]"),
@@ -127,7 +127,7 @@ fn translate(pattern: &str) -> String {
                         let end = tail.find('}').map_or(tail.len(), |end| end + 1);
                         out.push('\\');
                         out.push_str(&tail[..end]);
-                        taken += end - 1;
+                        consumed += end - 1;
                     }
                     _ => {
                         out.push('\\');
@@ -141,14 +141,14 @@ fn translate(pattern: &str) -> String {
                 out.push('[');
                 if tail.starts_with('^') {
                     out.push('^');
-                    taken += 1;
+                    consumed += 1;
                 }
             }
             '[' if tail.starts_with(':') && tail[1..].contains(":]") => {
                 let end = tail.find(":]").map_or(tail.len(), |end| end + 2);
                 out.push('[');
                 out.push_str(&tail[..end]);
-                taken += end;
+                consumed += end;
             }
             '[' => out.push_str(r"\["),
             ']' if in_class && class_is_empty => out.push_str(r"\]"),
@@ -165,7 +165,7 @@ fn translate(pattern: &str) -> String {
             _ => out.push(char),
         }
         class_is_empty = first_in_class;
-        rest = &rest[taken.min(rest.len())..];
+        rest = &rest[consumed.min(rest.len())..];
     }
     out
 }
@@ -179,7 +179,7 @@ fn is_repetition(text: &str) -> bool {
 }
 
 /// Returns Go's message for common syntax errors, and the `regex` crate's message otherwise.
-fn explain(pattern: &str, error: &regex::Error) -> String {
+fn error_message(pattern: &str, error: &regex::Error) -> String {
     let regex::Error::Syntax(text) = error else {
         return format!("expression too large: `{pattern}`");
     };
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_go() {
+    fn patterns_match_as_in_go() {
         let cases = [
             (r"^server.*", "server01", true),
             (r"[[]", "[", true),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_whole_texts_is_known_as_such_and_nothing_else_is() {
+    fn only_anchored_literal_lists_are_detected() {
         let cases: [(&str, Option<&[&str]>); 14] = [
             ("^(a|b\\.c|d\\/e)$", Some(&["a", "b.c", "d/e"])),
             ("^(?:a|)$", Some(&["a", ""])),
@@ -261,12 +261,12 @@ mod tests {
         ];
         for (pattern, want) in cases {
             let want = want.map(|texts| texts.iter().map(|text| text.to_string()).collect());
-            assert_eq!(texts(pattern), want, "{pattern}");
+            assert_eq!(parse_literals(pattern), want, "{pattern}");
         }
     }
 
     #[test]
-    fn thousands_of_names_are_a_pattern_like_any_other() {
+    fn pattern_with_a_thousand_alternatives_compiles() {
         let names: Vec<String> = (0..1_000).map(|at| format!("server-{at}.example.org")).collect();
         for pattern in [format!("^({})$", names.join("|").replace('.', "\\.")), names.join("|")] {
             let regex = compile(&pattern).unwrap_or_else(|error| panic!("{error}"));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_explained_as_go_does() {
+    fn syntax_errors_match_go() {
         let cases = [
             ("[", "missing closing ]: `[`"),
             ("a(b", "missing closing ): `a(b`"),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_would_be_huge_is_refused() {
+    fn oversized_pattern_is_rejected() {
         let error = compile("((a{1000}){1000}){1000}").expect_err("too large");
         assert!(error.contains("too large"), "{error}");
     }

@@ -18,7 +18,7 @@ pub fn bounded_name(name: &str) -> &str {
 /// A statement together with the databases that it refers to.
 #[derive(Debug, Clone)]
 pub struct ResolvedStatement {
-    written: Statement,
+    original: Statement,
     statement: Statement,
     database: String,
     retention_policy: String,
@@ -26,18 +26,18 @@ pub struct ResolvedStatement {
 
 impl ResolvedStatement {
     /// Resolves a statement of a request with this database and retention policy. Either may be empty.
-    pub fn new(written: Statement, database: &str, retention_policy: &str) -> Self {
+    pub fn new(original: Statement, database: &str, retention_policy: &str) -> Self {
         // Every statement and every source gets a copy of both names, before the request is authorized.
-        let database = bounded_name(named_database(&written).unwrap_or(database)).to_owned();
+        let database = bounded_name(named_database(&original).unwrap_or(database)).to_owned();
         let retention_policy = bounded_name(retention_policy);
-        let mut statement = written.clone();
+        let mut statement = original.clone();
         qualify_statement(&mut statement, &database, retention_policy);
-        Self { written, statement, database, retention_policy: retention_policy.to_owned() }
+        Self { original, statement, database, retention_policy: retention_policy.to_owned() }
     }
 
     /// Returns the statement as the client wrote it, for messages and logs.
-    pub fn written(&self) -> &Statement {
-        &self.written
+    pub fn original(&self) -> &Statement {
+        &self.original
     }
 
     /// Returns the statement to authorize and execute.
@@ -146,8 +146,8 @@ fn qualify_select(select: &mut SelectStatement, database: &str, policy: &str) {
     for source in &mut select.sources {
         match source {
             Source::Measurement(measurement) => {
-                let is_own = measurement.database.as_deref().is_none_or(|name| name == database);
-                qualify(measurement, database, if is_own { policy } else { "" });
+                let is_request_database = measurement.database.as_deref().is_none_or(|name| name == database);
+                qualify(measurement, database, if is_request_database { policy } else { "" });
             }
             // The parser bounds the nesting.
             Source::Subquery(inner) => qualify_select(inner, database, policy),
@@ -185,7 +185,7 @@ mod tests {
     use crate::parse_statement;
 
     #[test]
-    fn the_defaults_of_the_request_fill_in_missing_names() {
+    fn request_defaults_fill_in_missing_names() {
         for (text, expected, database) in [
             ("SELECT v FROM m, day.m, db..m", "SELECT v FROM db.rp.m, db.day.m, db.rp.m", "db"),
             ("SELECT v INTO n FROM other..m", "SELECT v INTO db..n FROM other..m", "db"),
@@ -202,15 +202,15 @@ mod tests {
                 "x",
             ),
         ] {
-            let written = parse_statement(text).expect("parses");
-            let resolved = ResolvedStatement::new(written.clone(), "db", "rp");
+            let original = parse_statement(text).expect("parses");
+            let resolved = ResolvedStatement::new(original.clone(), "db", "rp");
             assert_eq!((&*resolved.statement().to_string(), resolved.database()), (expected, database));
-            assert_eq!(resolved.written(), &written);
+            assert_eq!(resolved.original(), &original);
         }
     }
 
     #[test]
-    fn an_overlong_name_is_not_copied_whole_into_every_source() {
+    fn overlong_names_are_truncated_before_copying() {
         let long = "€".repeat(10_000);
         for text in ["SELECT v FROM a, b".to_owned(), format!("SHOW SERIES ON \"{long}\" FROM a, b")] {
             let resolved = ResolvedStatement::new(parse_statement(&text).expect("parses"), &long, &long);

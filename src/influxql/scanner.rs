@@ -36,7 +36,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns whether the remaining input starts with `text`.
-    pub fn at_text(&self, text: &str) -> bool {
+    pub fn starts_with(&self, text: &str) -> bool {
         self.text[self.at..].starts_with(text)
     }
 
@@ -50,7 +50,7 @@ impl<'a> Scanner<'a> {
             }
             return None;
         };
-        self.at += if self.at_text("\r\n") {
+        self.at += if self.starts_with("\r\n") {
             2
         } else {
             self.text[self.at..].chars().next().map_or(0, char::len_utf8)
@@ -63,8 +63,8 @@ impl<'a> Scanner<'a> {
         Some(char)
     }
 
-    fn read_if(&mut self, wanted: char) -> bool {
-        let found = self.peek() == Some(wanted);
+    fn read_if(&mut self, expected: char) -> bool {
+        let found = self.peek() == Some(expected);
         if found {
             self.read();
         }
@@ -205,11 +205,11 @@ impl<'a> Scanner<'a> {
     /// Scans a string delimited by the next character.
     fn scan_string(&mut self) -> Lexeme {
         let position = self.last;
-        let ending = self.read();
+        let quote = self.read();
         let mut text = String::new();
         loop {
             let char = self.read();
-            if char == ending {
+            if char == quote {
                 return Lexeme { token: Token::String, position, text };
             }
             match char {
@@ -246,8 +246,8 @@ impl<'a> Scanner<'a> {
         Lexeme { token: Token::Duration, position, text }
     }
 
-    fn take_while(&mut self, text: &mut String, wanted: impl Fn(char) -> bool) {
-        while let Some(char) = self.peek().filter(|&char| wanted(char)) {
+    fn take_while(&mut self, text: &mut String, predicate: impl Fn(char) -> bool) {
+        while let Some(char) = self.peek().filter(|&char| predicate(char)) {
             self.read();
             text.push(char);
         }
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn names_keywords_and_numbers_are_told_apart() {
+    fn scans_identifiers_keywords_and_numbers() {
         let want = [
             (Token::Select, "", 0),
             (Token::Ident, "a b", 7),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_operators_are_recognised() {
+    fn scans_comments_and_operators() {
         let kinds: Vec<Token> =
             tokens("a<>b -- x\n/* **/ =~ !~ :: ! /*").into_iter().map(|token| token.0).collect();
         use Token::*;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_regex_keeps_its_escapes_but_for_the_slash() {
+    fn regex_unescapes_only_slashes() {
         let lexeme = Scanner::new(r"/a\/b\.\\c/").scan_regex();
         assert_eq!((lexeme.token, lexeme.text.as_str()), (Token::Regex, r"a/b\.\\c"));
         assert_eq!(Scanner::new("/abc").scan_regex().token, Token::BadRegex);

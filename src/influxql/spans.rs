@@ -99,7 +99,7 @@ fn kind_of(token: Token, text: &str) -> SpanKind {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> Vec<(&str, SpanKind)> {
+    fn classify(text: &str) -> Vec<(&str, SpanKind)> {
         let spans = spans(text);
         assert_eq!(spans.iter().map(|span| span.range.len()).sum::<usize>(), text.len());
         spans
@@ -110,10 +110,10 @@ mod tests {
     }
 
     #[test]
-    fn every_piece_has_its_kind() {
+    fn every_span_has_the_expected_kind() {
         use SpanKind::*;
         assert_eq!(
-            shown("select \"a b\", mean(v)/2 FROM /c.*/ where h =~ /x\\/y/ and t='u' limit 5;-- e"),
+            classify("select \"a b\", mean(v)/2 FROM /c.*/ where h =~ /x\\/y/ and t='u' limit 5;-- e"),
             [
                 ("select", Keyword),
                 ("\"a b\"", QuotedName),
@@ -140,7 +140,7 @@ mod tests {
                 ("-- e", Comment),
             ]
         );
-        assert_eq!(shown("1h 'open"), [("1h", Duration), ("'open", Bad)]);
-        assert_eq!(shown("é"), [("é", Bad)]);
+        assert_eq!(classify("1h 'open"), [("1h", Duration), ("'open", Bad)]);
+        assert_eq!(classify("é"), [("é", Bad)]);
     }
 }

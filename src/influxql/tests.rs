@@ -28,10 +28,9 @@ fn parameters(json: &serde_json::Value) -> Parameters {
 /// Checks that each recorded case produces the same canonical text or error. Requires the conformance data.
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
-fn recorded_cases_are_answered_alike() {
-    let folder =
-        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
-    let text = std::fs::read_to_string(format!("{folder}/influxql.json")).expect("the recorded cases");
+fn recorded_cases_match_influxdb() {
+    let dir = std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
+    let text = std::fs::read_to_string(format!("{dir}/influxql.json")).expect("the recorded cases");
     let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
     let mut failures = Vec::new();
     for case in &cases {
@@ -68,7 +67,7 @@ fn error(text: &str) -> String {
 
 /// Recorded from influxd 1.6.7, for inputs that the conformance data does not cover.
 #[test]
-fn errors_name_what_influxdb_names() {
+fn parse_errors_match_influxdb() {
     let cases = [
         ("SELECT x FROM y WHERE x 'a'", "found a, expected ; at line 1, char 24"),
         ("SELECT 'a", "found a, expected identifier, string, number, bool at line 1, char 7"),
@@ -129,7 +128,7 @@ fn errors_name_what_influxdb_names() {
 }
 
 #[test]
-fn our_own_words_are_understood() {
+fn syntax_extensions_round_trip() {
     for text in [
         "EXPLAIN ESTIMATE SELECT a FROM b",
         "EXPLAIN ANALYZE SELECT a FROM b",
@@ -178,7 +177,7 @@ fn an_error_hides_a_password_whose_keyword_is_missing() {
 /// Inputs designed to exhaust the stack or memory are rejected or parsed within limits. Runs on a small
 /// stack.
 #[test]
-fn hostile_texts_are_refused_in_bounds() {
+fn oversized_and_deeply_nested_queries_are_rejected() {
     let run = || {
         let too_deep = "query is nested too deeply: 100 levels are allowed";
         let too_large = "query is too large: it may have 100000 expressions at most";

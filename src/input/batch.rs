@@ -15,15 +15,15 @@ use tidemark_line_protocol::{Points, Precision};
 use tidemark_net::socket::Peer;
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::write::rejects::classify::RefusedLine;
-use crate::write::{Backend, Consistency, Rejects, Senders, WriteError, WriteRequest, Writer};
+use crate::write::rejects::classify::RejectedLine;
+use crate::write::{Backend, Consistency, RejectCollector, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its point count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The retry delay and the maximum number of attempts while the node is overloaded.
-const BUSY_WAIT: Duration = Duration::from_millis(50);
-const BUSY_TRIES_MAX: u32 = 100;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
+const BUSY_ATTEMPTS_MAX: u32 = 100;
 
 /// The write destination and batching limits of a listener.
 #[derive(Debug, Clone)]
@@ -70,11 +70,11 @@ struct Batch {
 }
 
 /// Batches the points of one listener on one core.
-pub struct Batches {
+pub struct Batcher {
     pub settings: Settings,
-    gathered: RefCell<Batch>,
-    full: flume::Sender<Batch>,
-    rejects: Rejects,
+    current: RefCell<Batch>,
+    queue: flume::Sender<Batch>,
+    rejects: RejectCollector,
     pub counters: Rc<BatchCounters>,
 }
 
@@ -82,59 +82,59 @@ pub fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get().wrapping_add(amount));
 }
 
-impl Batches {
+impl Batcher {
     /// Spawns the writer and timer tasks. They exit after the last handle is dropped.
     pub fn start<B: Backend + 'static>(
         settings: Settings,
         writer: Rc<Writer<B>>,
         runtime: &Runtime,
     ) -> Rc<Self> {
-        let (full, waiting) = flume::bounded::<Batch>(settings.batch_pending.max(1));
+        let (queue, receiver) = flume::bounded::<Batch>(settings.batch_pending.max(1));
         let counters = Rc::<BatchCounters>::default();
-        let (gathered, rejects) = (RefCell::default(), writer.rejects.clone());
-        let batches = Rc::new(Self { settings, gathered, full, rejects, counters: Rc::clone(&counters) });
-        let (own, weak) = (runtime.clone(), Rc::downgrade(&batches));
+        let (current, rejects) = (RefCell::default(), writer.rejects.clone());
+        let batches = Rc::new(Self { settings, current, queue, rejects, counters: Rc::clone(&counters) });
+        let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batches));
         let settings = batches.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
-            while let Ok(batch) = waiting.recv_async().await {
-                write(&settings, &writer, &own, &counters, batch).await;
+            while let Ok(batch) = receiver.recv_async().await {
+                write(&settings, &writer, &task_runtime, &counters, batch).await;
             }
         });
-        let (own, timeout) = (runtime.clone(), batches.settings.batch_timeout);
+        let (task_runtime, timeout) = (runtime.clone(), batches.settings.batch_timeout);
         runtime.spawn(Priority::Ingest, async move {
             loop {
-                own.sleep(timeout).await;
+                task_runtime.sleep(timeout).await;
                 let Some(batches) = weak.upgrade() else { return };
-                batches.hand_over().await;
+                batches.flush().await;
             }
         });
         batches
     }
 
     /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
-    pub async fn add(&self, from: Peer, put: impl FnOnce(&mut Points)) {
+    pub async fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
         let is_full = {
-            let Batch { points, senders } = &mut *self.gathered.borrow_mut();
-            senders.note(points.len(), from);
-            put(points);
+            let Batch { points, senders } = &mut *self.current.borrow_mut();
+            senders.record(points.len(), from);
+            append(points);
             points.len() >= self.settings.batch_size || points.bytes() >= BATCH_BYTES_MAX
         };
         if is_full {
-            self.hand_over().await;
+            self.flush().await;
         }
     }
 
     /// Records input that failed to parse, verbatim. Its timestamps are in seconds; `now` is in nanoseconds.
-    pub fn refuse(&self, from: Peer, now: i64, texts: Vec<RefusedLine>) {
+    pub fn record_rejects(&self, from: Peer, now: i64, lines: Vec<RejectedLine>) {
         let request = WriteRequest { precision: Precision::Second, ..self.settings.request(now) };
-        self.rejects.note_texts(&request, texts, || Senders::one("", from));
+        self.rejects.record_unparsable(&request, lines, || Senders::single("", from));
     }
 
     /// Queues the current batch for writing, unless it is empty.
-    pub async fn hand_over(&self) {
-        let gathered = self.gathered.take();
-        if !gathered.points.is_empty() {
-            let _ = self.full.send_async(gathered).await;
+    pub async fn flush(&self) {
+        let current = self.current.take();
+        if !current.points.is_empty() {
+            let _ = self.queue.send_async(current).await;
         }
     }
 }
@@ -149,19 +149,19 @@ async fn write<B: Backend>(
     let Batch { points, senders } = batch;
     let (request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
     let database = &settings.database;
-    let mut tries = 0;
+    let mut attempts = 0;
     let written = loop {
-        tries += 1;
+        attempts += 1;
         match writer.write_points(&request, &points).await {
-            Err(WriteError::Busy(_)) if tries < BUSY_TRIES_MAX => runtime.sleep(BUSY_WAIT).await,
+            Err(WriteError::Busy(_)) if attempts < BUSY_ATTEMPTS_MAX => runtime.sleep(BUSY_RETRY_DELAY).await,
             written => break written,
         }
     };
-    writer.rejects.note_points(&request, &written, points, || senders);
+    writer.rejects.record_points(&request, &written, points, || senders);
     let stored = match written {
         Ok(written) => written.points,
         // The consistency level was not met, but the remaining replicas will receive the write later.
-        Err(WriteError::Unreached(_)) => count,
+        Err(WriteError::ConsistencyNotMet(_)) => count,
         Err(WriteError::Partial { reason, dropped, written }) => {
             tracing::info!(reason, dropped, database, "dropped some points from a listener batch");
             written
@@ -178,8 +178,8 @@ async fn write<B: Backend>(
 
 /// Formats the points as line protocol.
 #[cfg(test)]
-pub(super) fn text_of(points: &Points) -> Vec<String> {
-    let mut copying = crate::write::subscription_tap::Copying::default();
+pub(super) fn to_lines(points: &Points) -> Vec<String> {
+    let mut copying = crate::write::subscription_tap::LineCollector::default();
     points.step(&mut 0, &mut copying, usize::MAX);
     String::from_utf8_lossy(&copying.into_lines().bytes).lines().map(str::to_owned).collect()
 }

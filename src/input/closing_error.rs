@@ -16,15 +16,15 @@ const READ_BYTES: usize = 16 << 10;
 
 /// Sends `text`, shuts down the write half, and discards input until the client closes or [`LINGER_MAX`]
 /// elapses.
-pub async fn say(stream: &mut BoxStream, text: &str, runtime: &Runtime) -> io::Result<()> {
+pub async fn send_and_close(stream: &mut BoxStream, text: &str, runtime: &Runtime) -> io::Result<()> {
     stream.write_all(text.as_bytes()).await?;
     stream.close().await?;
-    let mut dropped = vec![0; READ_BYTES];
-    let dropping = async {
-        while stream.read(&mut dropped).await.is_ok_and(|count| count > 0) {
+    let mut buffer = vec![0; READ_BYTES];
+    let drain = async {
+        while stream.read(&mut buffer).await.is_ok_and(|count| count > 0) {
             futures_lite::future::yield_now().await;
         }
     };
-    runtime.timeout(LINGER_MAX, dropping).await;
+    runtime.timeout(LINGER_MAX, drain).await;
     Ok(())
 }

@@ -16,31 +16,31 @@ use tidemark_runtime::{LocalFuture, Runtime};
 use super::closing_error;
 
 /// Checks that a user and password are authorized to write. The error is sent to the client.
-pub type Check = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
+pub type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
 
 /// The maximum length of the first line.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// A client that has not sent its credentials within this time is disconnected.
-const LOGIN_MAX: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the first line and authenticates it. Returns the user name and any bytes read past that line.
 pub async fn login(
     stream: &mut BoxStream,
-    check: &Check,
+    authenticate: &Authenticator,
     runtime: &Runtime,
 ) -> io::Result<(String, Vec<u8>)> {
-    let said = runtime.timeout(LOGIN_MAX, first_line(stream)).await;
-    let (line, rest) = said.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
-    let checked = match credentials(&line) {
-        Some((user, password)) => check(user.clone(), password).await.map(|()| user),
+    let received = runtime.timeout(LOGIN_TIMEOUT, first_line(stream)).await;
+    let (line, rest) = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
+    let result = match parse_credentials(&line) {
+        Some((user, password)) => authenticate(user.clone(), password).await.map(|()| user),
         None => Err("unable to parse authentication credentials".to_owned()),
     };
-    let error = match checked {
+    let error = match result {
         Ok(user) => return Ok((user, rest)),
         Err(error) => error,
     };
-    closing_error::say(stream, &format!("{error}\n"), runtime).await?;
+    closing_error::send_and_close(stream, &format!("{error}\n"), runtime).await?;
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
@@ -64,7 +64,7 @@ async fn first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Parses `# auth user:password`.
-fn credentials(line: &[u8]) -> Option<(String, String)> {
+fn parse_credentials(line: &[u8]) -> Option<(String, String)> {
     let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
     let text = std::str::from_utf8(line).ok()?.trim_end_matches(['\r', '\n']);
     let text = text.strip_prefix('#')?.trim_start().strip_prefix("auth ")?;
@@ -77,39 +77,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_names_user_and_password() {
+    fn credentials_are_parsed_from_the_first_line() {
         let pair = |user: &str, password: &str| Some((user.to_owned(), password.to_owned()));
-        assert_eq!(credentials(b"# auth me:se:cret \r\n"), pair("me", "se:cret "));
-        assert_eq!(credentials(b"#auth me:\n"), pair("me", ""));
-        assert_eq!(credentials(b"\xef\xbb\xbf# auth me:x\r\n"), pair("me", "x"));
-        assert_eq!(credentials(b"m v=1\n"), None);
-        assert_eq!(credentials(b"# auth me\n"), None);
-        assert_eq!(credentials(b"# auth \xff:x\n"), None);
+        assert_eq!(parse_credentials(b"# auth me:se:cret \r\n"), pair("me", "se:cret "));
+        assert_eq!(parse_credentials(b"#auth me:\n"), pair("me", ""));
+        assert_eq!(parse_credentials(b"\xef\xbb\xbf# auth me:x\r\n"), pair("me", "x"));
+        assert_eq!(parse_credentials(b"m v=1\n"), None);
+        assert_eq!(parse_credentials(b"# auth me\n"), None);
+        assert_eq!(parse_credentials(b"# auth \xff:x\n"), None);
     }
 
     #[cfg(feature = "sim")]
     #[test]
-    fn lines_behind_a_login_are_kept_and_a_wrong_one_ends_the_connection() {
+    fn login_returns_trailing_bytes_or_fails_without_credentials() {
         use futures_lite::AsyncWriteExt;
 
         use tidemark_net::socket::sim::{Faults, pair};
         use tidemark_runtime::sim::Simulation;
 
-        let behind = ("me".to_owned(), b"m v=1\n".to_vec());
-        for (said, want) in [("# auth me:right\nm v=1\n", Ok(behind)), ("m v=1\n", Err(()))] {
+        let accepted = ("me".to_owned(), b"m v=1\n".to_vec());
+        for (input, want) in [("# auth me:right\nm v=1\n", Ok(accepted)), ("m v=1\n", Err(()))] {
             let simulation = Simulation::new(1);
             let (mut client, server) = pair(1, Faults::default());
             let runtime = simulation.runtime();
             let got = simulation.block_on(async move {
-                let check: Check = Rc::new(|user, password| {
-                    let is_right = (user.as_str(), password.as_str()) == ("me", "right");
-                    Box::pin(async move { is_right.then_some(()).ok_or_else(|| "no".to_owned()) })
+                let authenticate: Authenticator = Rc::new(|user, password| {
+                    let is_valid = (user.as_str(), password.as_str()) == ("me", "right");
+                    Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".to_owned()) })
                 });
-                client.write_all(said.as_bytes()).await.expect("sent");
+                client.write_all(input.as_bytes()).await.expect("sent");
                 let mut server: BoxStream = Box::new(server);
-                login(&mut server, &check, &runtime).await
+                login(&mut server, &authenticate, &runtime).await
             });
-            assert_eq!(got.map_err(|_| ()), want, "{said:?}");
+            assert_eq!(got.map_err(|_| ()), want, "{input:?}");
         }
     }
 }

@@ -30,7 +30,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The size of one socket read.
 const READ_BYTES: usize = 128 << 10;
 /// The retry delay while the node is overloaded.
-const BUSY_WAIT: Duration = Duration::from_millis(50);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The maximum size of the error text sent back for one batch.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
@@ -54,12 +54,12 @@ pub struct TcpInput<B> {
     pub runtime: Runtime,
     pub settings: Settings,
     /// Set if clients must authenticate.
-    pub login: Option<login::Check>,
+    pub login: Option<login::Authenticator>,
 }
 
 /// The totals of a connection, logged when it closes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Served {
+pub struct ConnectionStats {
     pub lines: u64,
     pub points: u64,
     pub batches: u64,
@@ -68,19 +68,19 @@ pub struct Served {
 
 /// Received bytes that have not been written yet.
 #[derive(Default)]
-struct Incoming {
+struct LineBuffer {
     /// The authenticated user, or empty if authentication is disabled.
     user: String,
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that consists of complete, non-empty lines.
-    whole: usize,
+    complete_len: usize,
     /// The number of lines in that prefix.
     lines: usize,
 }
 
 /// The next action for a connection, given its buffered bytes.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum Action {
     /// Read more bytes.
     Read,
     /// Write the batch, which is full.
@@ -91,41 +91,41 @@ enum Next {
     TooLong,
 }
 
-impl Incoming {
-    fn next(&mut self, batch_size: usize) -> Next {
+impl LineBuffer {
+    fn next_action(&mut self, batch_size: usize) -> Action {
         loop {
-            if self.lines >= batch_size || self.whole >= BATCH_BYTES_MAX {
-                return Next::Write;
+            if self.lines >= batch_size || self.complete_len >= BATCH_BYTES_MAX {
+                return Action::Write;
             }
-            let rest = &self.bytes[self.whole..];
+            let rest = &self.bytes[self.complete_len..];
             let Some(end) = complete_line(rest) else {
-                return if rest.len() > LINE_BYTES_MAX { Next::TooLong } else { Next::Read };
+                return if rest.len() > LINE_BYTES_MAX { Action::TooLong } else { Action::Read };
             };
             if matches!(&rest[..end], b"" | b"\r") {
-                return Next::Acknowledge;
+                return Action::Acknowledge;
             }
-            self.whole += end + 1;
+            self.complete_len += end + 1;
             self.lines += 1;
         }
     }
 
     /// Removes the complete lines after they were written or rejected.
-    fn written(&mut self) {
-        self.bytes.drain(..self.whole);
-        self.whole = 0;
+    fn consume_batch(&mut self) {
+        self.bytes.drain(..self.complete_len);
+        self.complete_len = 0;
         self.lines = 0;
     }
 
     /// Removes the leading empty line after it was acknowledged.
-    fn acknowledged(&mut self) {
+    fn consume_ack_request(&mut self) {
         let end = memchr::memchr(b'\n', &self.bytes).map_or(self.bytes.len(), |end| end + 1);
         self.bytes.drain(..end);
     }
 
     /// Treats any remaining bytes as a final line, at the end of the stream.
-    fn close(&mut self) {
-        if self.whole < self.bytes.len() {
-            self.whole = self.bytes.len();
+    fn finish(&mut self) {
+        if self.complete_len < self.bytes.len() {
+            self.complete_len = self.bytes.len();
             self.lines += 1;
         }
     }
@@ -133,80 +133,80 @@ impl Incoming {
 
 impl<B: Backend> TcpInput<B> {
     /// Serves a connection until it closes.
-    pub async fn serve(&self, mut stream: BoxStream) -> io::Result<Served> {
-        let mut served = Served::default();
-        let mut incoming = Incoming::default();
-        if let Some(check) = &self.login {
-            (incoming.user, incoming.bytes) = login::login(&mut stream, check, &self.runtime).await?;
+    pub async fn serve(&self, mut stream: BoxStream) -> io::Result<ConnectionStats> {
+        let mut stats = ConnectionStats::default();
+        let mut buffer = LineBuffer::default();
+        if let Some(authenticate) = &self.login {
+            (buffer.user, buffer.bytes) = login::login(&mut stream, authenticate, &self.runtime).await?;
         }
-        let mut since_ok = 0;
+        let mut unacked_lines = 0;
         let mut chunk = vec![0; READ_BYTES];
-        let mut oldest_ms = self.runtime.monotonic_ms();
+        let mut batch_start_ms = self.runtime.monotonic_ms();
         loop {
-            match incoming.next(self.settings.batch_size.max(1)) {
-                Next::Read => {
-                    let wait = self.wait(&incoming, oldest_ms);
+            match buffer.next_action(self.settings.batch_size.max(1)) {
+                Action::Read => {
+                    let wait = self.time_until_flush(&buffer, batch_start_ms);
                     let read = match wait {
                         Some(wait) => self.runtime.timeout(wait, stream.read(&mut chunk)).await,
                         None => Some(stream.read(&mut chunk).await),
                     };
                     match read {
-                        None => self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?,
+                        None => self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?,
                         Some(Ok(0)) => break,
                         Some(Ok(count)) => {
-                            if incoming.lines == 0 {
-                                oldest_ms = self.runtime.monotonic_ms();
+                            if buffer.lines == 0 {
+                                batch_start_ms = self.runtime.monotonic_ms();
                             }
-                            incoming.bytes.extend_from_slice(&chunk[..count]);
+                            buffer.bytes.extend_from_slice(&chunk[..count]);
                         }
                         Some(Err(error)) => {
                             // Write the complete lines, but drop a partial one because it may be truncated
                             // anywhere.
-                            self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
+                            self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
                             return Err(error);
                         }
                     }
                 }
-                Next::Write => {
-                    self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
-                    oldest_ms = self.runtime.monotonic_ms();
+                Action::Write => {
+                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                    batch_start_ms = self.runtime.monotonic_ms();
                 }
-                Next::Acknowledge => {
-                    self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
-                    incoming.acknowledged();
-                    stream.write_all(format!("ok {since_ok}\n").as_bytes()).await?;
+                Action::Acknowledge => {
+                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                    buffer.consume_ack_request();
+                    stream.write_all(format!("ok {unacked_lines}\n").as_bytes()).await?;
                     stream.flush().await?;
-                    since_ok = 0;
+                    unacked_lines = 0;
                 }
-                Next::TooLong => {
-                    self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
+                Action::TooLong => {
+                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
                     let text = format!("line longer than {LINE_BYTES_MAX} bytes\n");
-                    closing_error::say(&mut stream, &text, &self.runtime).await?;
-                    return Ok(served);
+                    closing_error::send_and_close(&mut stream, &text, &self.runtime).await?;
+                    return Ok(stats);
                 }
             }
         }
-        incoming.close();
-        self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
+        buffer.finish();
+        self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
         stream.close().await?;
-        Ok(served)
+        Ok(stats)
     }
 
     /// Returns the time left until the batch timeout, or `None` if no complete lines are buffered.
-    fn wait(&self, incoming: &Incoming, oldest_ms: u64) -> Option<Duration> {
-        let waited = Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(oldest_ms));
-        (incoming.lines > 0).then(|| self.settings.batch_timeout.saturating_sub(waited))
+    fn time_until_flush(&self, buffer: &LineBuffer, batch_start_ms: u64) -> Option<Duration> {
+        let waited = Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(batch_start_ms));
+        (buffer.lines > 0).then(|| self.settings.batch_timeout.saturating_sub(waited))
     }
 
     /// Writes the buffered complete lines and sends any errors to the client.
     async fn write(
         &self,
-        incoming: &mut Incoming,
+        buffer: &mut LineBuffer,
         stream: &mut BoxStream,
-        served: &mut Served,
-        since_ok: &mut u64,
+        stats: &mut ConnectionStats,
+        unacked_lines: &mut u64,
     ) -> io::Result<()> {
-        if incoming.lines == 0 {
+        if buffer.lines == 0 {
             return Ok(());
         }
         let request = WriteRequest {
@@ -218,45 +218,45 @@ impl<B: Backend> TcpInput<B> {
             unsigned: self.settings.unsigned,
             validate_keys: self.settings.validate_keys,
         };
-        let lines = &incoming.bytes[..incoming.whole];
+        let lines = &buffer.bytes[..buffer.complete_len];
         let written = loop {
             match self.writer.write_lines(&request, lines).await {
-                Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_WAIT).await,
+                Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_RETRY_DELAY).await,
                 written => break written,
             }
         };
-        let senders = || Senders::one(&incoming.user, stream.peer());
-        self.writer.rejects.note_lines(&request, &written, lines, senders);
-        served.lines += incoming.lines as u64;
-        served.batches += 1;
-        *since_ok += incoming.lines as u64;
-        incoming.written();
+        let senders = || Senders::single(&buffer.user, stream.peer());
+        self.writer.rejects.record_lines(&request, &written, lines, senders);
+        stats.lines += buffer.lines as u64;
+        stats.batches += 1;
+        *unacked_lines += buffer.lines as u64;
+        buffer.consume_batch();
         let error = match written {
             Ok(written) => {
-                served.points += written.points;
+                stats.points += written.points;
                 return Ok(());
             }
             Err(error) => error,
         };
-        let mut text = one_line_each(&error);
+        let mut text = format_error_lines(&error);
         text.push('\n');
         match error {
             WriteError::Unparsable(_) => {}
-            WriteError::Partial { written, .. } => served.points += written,
+            WriteError::Partial { written, .. } => stats.points += written,
             error => {
-                closing_error::say(stream, &text, &self.runtime).await?;
+                closing_error::send_and_close(stream, &text, &self.runtime).await?;
                 return Err(io::Error::other(error.to_string()));
             }
         }
         stream.write_all(text.as_bytes()).await?;
         stream.flush().await?;
-        served.lines_bad += text.lines().count() as u64;
+        stats.lines_bad += text.lines().count() as u64;
         Ok(())
     }
 }
 
 /// Formats an error with one line per failure, truncated at a line boundary to [`ERROR_BYTES_MAX`].
-fn one_line_each(error: &WriteError) -> String {
+fn format_error_lines(error: &WriteError) -> String {
     let mut text = match error {
         // There were only parse errors. Send them without the "partial write" wrapper.
         WriteError::Partial { reason, dropped: 0, .. } => reason.clone(),
@@ -276,44 +276,44 @@ fn one_line_each(error: &WriteError) -> String {
 mod tests {
     use super::*;
 
-    fn incoming(text: &str) -> Incoming {
-        Incoming { bytes: text.as_bytes().to_vec(), ..Incoming::default() }
+    fn line_buffer(text: &str) -> LineBuffer {
+        LineBuffer { bytes: text.as_bytes().to_vec(), ..LineBuffer::default() }
     }
 
     #[test]
     fn batches_end_at_their_size_and_at_empty_lines() {
-        let mut lines = incoming("m v=1\nm v=2\nm v=3\n\nm v=4\nm");
-        assert_eq!(lines.next(2), Next::Write);
-        assert_eq!((lines.lines, lines.whole), (2, 12));
-        lines.written();
-        assert_eq!(lines.next(2), Next::Acknowledge);
+        let mut lines = line_buffer("m v=1\nm v=2\nm v=3\n\nm v=4\nm");
+        assert_eq!(lines.next_action(2), Action::Write);
+        assert_eq!((lines.lines, lines.complete_len), (2, 12));
+        lines.consume_batch();
+        assert_eq!(lines.next_action(2), Action::Acknowledge);
         assert_eq!(lines.lines, 1);
-        lines.written();
-        lines.acknowledged();
-        assert_eq!(lines.next(2), Next::Read);
+        lines.consume_batch();
+        lines.consume_ack_request();
+        assert_eq!(lines.next_action(2), Action::Read);
         assert_eq!(lines.lines, 1);
-        lines.close();
-        assert_eq!((lines.lines, lines.whole), (2, 7));
+        lines.finish();
+        assert_eq!((lines.lines, lines.complete_len), (2, 7));
     }
 
     #[test]
-    fn an_empty_line_inside_a_string_asks_for_nothing() {
-        let mut lines = incoming("m s=\"a\n\nb\"\n\r\n");
-        assert_eq!(lines.next(9), Next::Acknowledge);
+    fn empty_line_inside_a_string_is_not_an_ack_request() {
+        let mut lines = line_buffer("m s=\"a\n\nb\"\n\r\n");
+        assert_eq!(lines.next_action(9), Action::Acknowledge);
         assert_eq!(lines.lines, 1);
     }
 
     #[test]
-    fn a_line_without_end_is_noticed() {
-        let mut lines = incoming("m v=1\n");
+    fn overlong_line_is_detected() {
+        let mut lines = line_buffer("m v=1\n");
         lines.bytes.extend(std::iter::repeat_n(b'x', LINE_BYTES_MAX + 1));
-        assert_eq!(lines.next(9), Next::TooLong);
+        assert_eq!(lines.next_action(9), Action::TooLong);
     }
 
     #[test]
-    fn many_errors_are_cut_between_lines() {
+    fn long_error_text_is_truncated_at_a_line_boundary() {
         let error = WriteError::Unparsable("unable to parse 'é': missing fields\n".repeat(10_000));
-        let text = one_line_each(&error);
+        let text = format_error_lines(&error);
         assert!(text.len() <= ERROR_BYTES_MAX);
         assert!(text.ends_with("missing fields"));
     }
@@ -326,10 +326,10 @@ mod tests {
         use tidemark_net::socket::sim::{Faults, Pipe, pair};
 
         use super::*;
-        use crate::write::tests::{Fake, fake, rows};
+        use crate::write::tests::{FakeBackend, fake, rows};
         use tidemark_runtime::sim::Simulation;
 
-        fn input(simulation: &Simulation, database: &str) -> TcpInput<Fake> {
+        fn input(simulation: &Simulation, database: &str) -> TcpInput<FakeBackend> {
             let settings = Settings {
                 database: database.to_owned(),
                 retention_policy: String::new(),
@@ -354,14 +354,14 @@ mod tests {
         }
 
         #[test]
-        fn a_stream_is_acknowledged_and_hears_of_its_bad_lines() {
+        fn stream_receives_acks_and_parse_errors() {
             for seed in 0..20 {
                 let simulation = Simulation::new(seed);
-                let (client, server) = pair(seed, Faults { piece_bytes_max: 40, ..Faults::default() });
+                let (client, server) = pair(seed, Faults { chunk_bytes_max: 40, ..Faults::default() });
                 let input = input(&simulation, "db");
                 let writer = Rc::clone(&input.writer);
-                let served = simulation.block_on(async move {
-                    let talk = async move {
+                let stats = simulation.block_on(async move {
+                    let run_client = async move {
                         let mut client = BufReader::new(client);
                         let body: String = (0..250).map(|at| format!("m,t=a v={at}i {at}\n")).collect();
                         client
@@ -380,9 +380,9 @@ mod tests {
                         client.get_mut().close().await.expect("closed");
                         assert_eq!(line(&mut client).await, "");
                     };
-                    zip(input.serve(Box::new(server)), talk).await.0.expect("served")
+                    zip(input.serve(Box::new(server)), run_client).await.0.expect("served")
                 });
-                assert_eq!((served.points, served.lines, served.lines_bad), (251, 253, 2));
+                assert_eq!((stats.points, stats.lines, stats.lines_bad), (251, 253, 2));
                 assert_eq!(rows(&writer).len(), 251);
             }
         }
@@ -395,7 +395,7 @@ mod tests {
             let writer = Rc::clone(&input.writer);
             let runtime = simulation.runtime();
             simulation.block_on(async move {
-                let talk = async move {
+                let run_client = async move {
                     client.write_all(b"m v=1 1\nm v=2 2").await.expect("sent");
                     runtime.sleep(Duration::from_millis(500)).await;
                     assert_eq!(rows(&writer).len(), 0);
@@ -403,12 +403,12 @@ mod tests {
                     assert_eq!(rows(&writer).len(), 1, "the unterminated line should stay buffered");
                     client.close().await.expect("closed");
                 };
-                zip(input.serve(Box::new(server)), talk).await.0.expect("served");
+                zip(input.serve(Box::new(server)), run_client).await.0.expect("served");
             });
         }
 
         #[test]
-        fn a_full_node_makes_the_stream_wait_and_a_missing_database_ends_it() {
+        fn overload_stalls_the_stream_and_missing_database_closes_it() {
             let simulation = Simulation::new(5);
             let (mut client, server) = pair(5, Faults::default());
             let input = input(&simulation, "db");
@@ -416,27 +416,27 @@ mod tests {
             let runtime = simulation.runtime();
             *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
             simulation.block_on(async move {
-                let talk = async move {
+                let run_client = async move {
                     client.write_all(b"m v=1 1\n\n").await.expect("sent");
                     runtime.sleep(Duration::from_secs(2)).await;
                     *writer.backend().fail.borrow_mut() = None;
                     let mut client = BufReader::new(client);
                     assert_eq!(line(&mut client).await, "ok 1\n");
                 };
-                zip(input.serve(Box::new(server)), talk).await.0.expect("served");
+                zip(input.serve(Box::new(server)), run_client).await.0.expect("served");
             });
 
             let simulation = Simulation::new(6);
             let (mut client, server) = pair(6, Faults::default());
             let input = self::input(&simulation, "nope");
             simulation.block_on(async move {
-                let talk = async move {
+                let run_client = async move {
                     client.write_all(b"m v=1 1\n\n").await.expect("sent");
                     let mut client = BufReader::new(client);
                     assert_eq!(line(&mut client).await, "database not found: \"nope\"\n");
                     assert_eq!(line(&mut client).await, "");
                 };
-                assert!(zip(input.serve(Box::new(server)), talk).await.0.is_err());
+                assert!(zip(input.serve(Box::new(server)), run_client).await.0.is_err());
             });
         }
     }

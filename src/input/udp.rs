@@ -13,8 +13,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::task::yield_budget::Pace;
-use tidemark_line_protocol::encoding::utf16;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_line_protocol::encoding::detect_utf16;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
@@ -28,10 +28,10 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The approximate CPU time to scan one byte for line ends, in nanoseconds.
 const SCANNED_BYTE_NS: u64 = 1;
 /// The delay after a failed receive, so that a broken socket does not keep a core busy.
-const ERROR_WAIT: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// The retry delay and the maximum number of attempts while the node is overloaded.
-const BUSY_WAIT: Duration = Duration::from_millis(50);
-const BUSY_TRIES_MAX: u32 = 100;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
+const BUSY_ATTEMPTS_MAX: u32 = 100;
 
 /// The settings of one `[[udp]]` section.
 #[derive(Debug, Clone)]
@@ -50,12 +50,12 @@ pub struct Settings {
 }
 
 /// A source of datagrams: a UDP socket or a test double.
-pub trait Source {
+pub trait DatagramSource {
     /// Waits for a datagram, then reads all that are queued.
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize>;
 }
 
-impl Source for tidemark_net::socket::uring::UdpSocket {
+impl DatagramSource for tidemark_net::socket::uring::UdpSocket {
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize> {
         Self::receive_many(self, into).await
     }
@@ -83,17 +83,17 @@ fn add(counter: &Cell<u64>, amount: u64) {
 
 /// A batch of lines collected from datagrams.
 #[derive(Default)]
-struct Gathered {
+struct LineBatch {
     bytes: Vec<u8>,
     lines: usize,
     senders: Senders,
 }
 
-impl Gathered {
+impl LineBatch {
     /// Appends the lines of a datagram. Returns false and appends nothing if the datagram is UTF-16, or if
     /// its last line has an unclosed quote that would swallow the next datagram.
     fn add(&mut self, from: Peer, datagram: &[u8]) -> bool {
-        if utf16(datagram).is_some() {
+        if detect_utf16(datagram).is_some() {
             return false;
         }
         let datagram = datagram.strip_prefix(BYTE_ORDER_MARK).unwrap_or(datagram);
@@ -115,7 +115,7 @@ impl Gathered {
             lines += 1;
         }
         self.lines += lines;
-        self.senders.note(start, from);
+        self.senders.record(start, from);
         true
     }
 }
@@ -130,45 +130,46 @@ pub struct UdpInput<B> {
 
 impl<B: Backend + 'static> UdpInput<B> {
     /// Receives datagrams until `stop` completes, then waits for the queued batches to be written.
-    pub async fn run<S: Source>(self: Rc<Self>, source: S, stop: impl Future<Output = ()>) {
-        let (batches, waiting) = flume::bounded::<Gathered>(self.settings.batch_pending.max(1));
+    pub async fn run<S: DatagramSource>(self: Rc<Self>, source: S, stop: impl Future<Output = ()>) {
+        let (batches, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);
-        let (done, is_done) = flume::bounded::<()>(1);
+        let (done_tx, done_rx) = flume::bounded::<()>(1);
         self.runtime.spawn(Priority::Ingest, async move {
-            while let Ok(batch) = waiting.recv_async().await {
+            while let Ok(batch) = receiver.recv_async().await {
                 writer.write(&batch).await;
             }
-            drop(done);
+            drop(done_tx);
         });
         futures_lite::future::or(self.receive(&source, &batches), stop).await;
         drop(batches);
-        let _ = is_done.recv_async().await;
+        let _ = done_rx.recv_async().await;
     }
 
-    async fn receive<S: Source>(&self, source: &S, batches: &flume::Sender<Gathered>) {
+    async fn receive<S: DatagramSource>(&self, source: &S, batches: &flume::Sender<LineBatch>) {
         let mut datagrams = Datagrams::default();
-        let mut gathered = Gathered::default();
-        let mut oldest_ms = 0;
+        let mut current = LineBatch::default();
+        let mut batch_start_ms = 0;
         let mut kernel_drops = 0u32;
-        let pace = Pace::new();
+        let pace = YieldBudget::new();
         loop {
-            let received = if gathered.lines == 0 {
+            let received = if current.lines == 0 {
                 Some(source.receive_many(&mut datagrams).await)
             } else {
-                let waited = Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(oldest_ms));
-                let rest = self.settings.batch_timeout.saturating_sub(waited);
-                self.runtime.timeout(rest, source.receive_many(&mut datagrams)).await
+                let waited =
+                    Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(batch_start_ms));
+                let remaining = self.settings.batch_timeout.saturating_sub(waited);
+                self.runtime.timeout(remaining, source.receive_many(&mut datagrams)).await
             };
             match received {
-                None => self.hand_over(&mut gathered, batches),
+                None => self.flush(&mut current, batches),
                 Some(Err(error)) => {
                     add(&self.counters.receive_errors, 1);
                     tracing::warn!(%error, "udp receive failed");
-                    self.runtime.sleep(ERROR_WAIT).await;
+                    self.runtime.sleep(ERROR_BACKOFF).await;
                 }
                 Some(Ok(_)) => {
-                    if gathered.lines == 0 {
-                        oldest_ms = self.runtime.monotonic_ms();
+                    if current.lines == 0 {
+                        batch_start_ms = self.runtime.monotonic_ms();
                     }
                     add(
                         &self.counters.kernel_drops,
@@ -176,31 +177,37 @@ impl<B: Backend + 'static> UdpInput<B> {
                     );
                     kernel_drops = datagrams.dropped();
                     for (from, datagram) in datagrams.iter() {
-                        self.take(from, datagram, &mut gathered, batches);
-                        pace.spent(datagram.len() as u64 * SCANNED_BYTE_NS).await;
+                        self.handle_datagram(from, datagram, &mut current, batches);
+                        pace.consume(datagram.len() as u64 * SCANNED_BYTE_NS).await;
                     }
                 }
             }
         }
     }
 
-    fn take(&self, from: Peer, datagram: &[u8], gathered: &mut Gathered, batches: &flume::Sender<Gathered>) {
+    fn handle_datagram(
+        &self,
+        from: Peer,
+        datagram: &[u8],
+        current: &mut LineBatch,
+        batches: &flume::Sender<LineBatch>,
+    ) {
         add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
-        if !gathered.add(from, datagram) {
+        if !current.add(from, datagram) {
             // Write this datagram as its own batch, so that it cannot affect others. Its complete lines are
             // stored, and the last one is rejected.
-            let senders = Senders::one("", from);
-            let mut alone = Gathered { bytes: datagram.to_vec(), lines: 1, senders };
-            self.hand_over(&mut alone, batches);
+            let senders = Senders::single("", from);
+            let mut isolated = LineBatch { bytes: datagram.to_vec(), lines: 1, senders };
+            self.flush(&mut isolated, batches);
         }
-        if gathered.lines >= self.settings.batch_size || gathered.bytes.len() >= BATCH_BYTES_MAX {
-            self.hand_over(gathered, batches);
+        if current.lines >= self.settings.batch_size || current.bytes.len() >= BATCH_BYTES_MAX {
+            self.flush(current, batches);
         }
     }
 
-    fn hand_over(&self, gathered: &mut Gathered, batches: &flume::Sender<Gathered>) {
-        let batch = std::mem::take(gathered);
+    fn flush(&self, current: &mut LineBatch, batches: &flume::Sender<LineBatch>) {
+        let batch = std::mem::take(current);
         let lines = batch.lines as u64;
         add(&self.counters.lines, lines);
         if lines > 0 && batches.try_send(batch).is_err() {
@@ -208,7 +215,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         }
     }
 
-    async fn write(&self, batch: &Gathered) {
+    async fn write(&self, batch: &LineBatch) {
         let request = WriteRequest {
             database: &self.settings.database,
             retention_policy: &self.settings.retention_policy,
@@ -218,14 +225,14 @@ impl<B: Backend + 'static> UdpInput<B> {
             unsigned: self.settings.unsigned,
             validate_keys: self.settings.validate_keys,
         };
-        for _ in 0..BUSY_TRIES_MAX {
+        for _ in 0..BUSY_ATTEMPTS_MAX {
             let lines = batch.lines as u64;
             let written = self.writer.write_lines(&request, &batch.bytes).await;
-            self.writer.rejects.note_lines(&request, &written, &batch.bytes, || batch.senders.clone());
+            self.writer.rejects.record_lines(&request, &written, &batch.bytes, || batch.senders.clone());
             match written {
                 Ok(written) => add(&self.counters.points_written, written.points),
                 Err(WriteError::Busy(_)) => {
-                    self.runtime.sleep(BUSY_WAIT).await;
+                    self.runtime.sleep(BUSY_RETRY_DELAY).await;
                     continue;
                 }
                 Err(WriteError::Partial { reason, dropped, written }) => {
@@ -249,15 +256,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn datagrams_are_joined_as_lines_and_open_quotes_stay_alone() {
-        let mut gathered = Gathered::default();
-        let mut add = |datagram: &[u8]| gathered.add(Peer::Unix, datagram);
+    fn datagrams_are_batched_unless_a_quote_is_unclosed() {
+        let mut current = LineBatch::default();
+        let mut add = |datagram: &[u8]| current.add(Peer::Unix, datagram);
         assert!(add(b"m v=1"));
         assert!(add(b"m v=2\nm v=3\n"));
         assert!(!add(b"m v=4\nm s=\"open"));
         assert!(add(b"\xef\xbb\xbfm s=\"a\nb\""));
         assert!(!add(b"\xff\xfem\0 \0v\0=\x001\0"));
-        assert_eq!(gathered.lines, 4);
-        assert_eq!(gathered.bytes, b"m v=1\nm v=2\nm v=3\nm s=\"a\nb\"\n");
+        assert_eq!(current.lines, 4);
+        assert_eq!(current.bytes, b"m v=1\nm v=2\nm v=3\nm s=\"a\nb\"\n");
     }
 }

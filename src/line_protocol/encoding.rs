@@ -13,7 +13,7 @@ pub enum Utf16 {
 /// Detects UTF-16 by a byte-order mark, or by alternating zeros in the first four bytes. `text` must contain
 /// at least the first line.
 #[inline]
-pub fn utf16(text: &[u8]) -> Option<Utf16> {
+pub fn detect_utf16(text: &[u8]) -> Option<Utf16> {
     match text {
         [0xff, 0xfe, ..] => Some(Utf16::Little),
         [0xfe, 0xff, ..] => Some(Utf16::Big),

@@ -25,7 +25,7 @@ pub fn put_point<'a>(
 
 /// Appends each row of a batch as a newline-terminated line.
 pub fn put_batch(out: &mut Vec<u8>, points: &Batch) {
-    let series = points.series().whole();
+    let series = points.series().decode_all();
     for row in points.rows() {
         let key = series.get(row.series).1;
         put_row(out, key, points.shape(row.shape).fields(), row.values, row.timestamp);
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_type_is_written_as_it_is_read() {
+    fn values_are_formatted_as_line_protocol() {
         let check = |value: Value, want: &str| {
             let mut out = Vec::new();
             put_value(&mut out, &value);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_escaped_by_where_they_stand() {
+    fn names_are_escaped_according_to_their_role() {
         let mut out = Vec::new();
         put_measurement(&mut out, b"a,b c=d");
         put_tag(&mut out, b"k,=", b"v w");

@@ -40,7 +40,7 @@ use std::fmt;
 use tidemark_engine::model::{TIME_MAX, TIME_MIN};
 
 pub use encoding::BYTE_ORDER_MARK;
-pub use line::{LineEnd, ends_surely};
+pub use line::{LineEndScanner, is_definite_line_end};
 pub use parse::{Parser, Scratch, Step};
 pub use points::Points;
 pub use raw_key::KeyReader;
@@ -131,7 +131,7 @@ pub struct Options {
 
 /// The series ID shared by all uncached series. Two points with this ID may or may not belong to the same
 /// series.
-pub const PASSING: u32 = u32::MAX;
+pub const UNCACHED_SERIES: u32 = u32::MAX;
 
 /// A point passed to a [`Sink`]. Its slices are valid only during the call.
 #[derive(Debug, Clone, Copy)]
@@ -174,12 +174,12 @@ pub trait Sink {
     fn point(&mut self, point: &Point<'_>) -> Flow;
 
     /// Reports a well-formed line that cannot be stored.
-    fn refuse(&mut self, line: u32, reason: &Refusal<'_>);
+    fn reject(&mut self, line: u32, reason: &Rejection<'_>);
 }
 
 /// The reason that a well-formed point cannot be stored. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal<'a> {
+pub enum Rejection<'a> {
     /// A tag is named `time`.
     TimeTag { measurement: &'a [u8] },
     /// The only field is named `time`.
@@ -190,7 +190,7 @@ pub enum Refusal<'a> {
     Other(&'a str),
 }
 
-impl fmt::Display for Refusal<'_> {
+impl fmt::Display for Rejection<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TimeTag { measurement } => {
@@ -217,7 +217,7 @@ pub fn complete_line(bytes: &[u8]) -> Option<usize> {
         return Some(newline);
     }
     let end = line::end_of_line(bytes, 0);
-    line::ends_surely(bytes, end).then_some(end)
+    line::is_definite_line_end(bytes, end).then_some(end)
 }
 
 /// Parses a body with both the fast and the slow path and compares the results. This is the fuzzer's entry

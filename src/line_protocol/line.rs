@@ -24,7 +24,7 @@ use tidemark_engine::model::{FieldType, series_key};
 use super::{KEY_BYTES_MAX, Options, number};
 
 /// A parse error: the text that follows `unable to parse '<line>': `.
-pub(super) type Reason = Cow<'static, str>;
+pub(super) type ParseError = Cow<'static, str>;
 
 /// A parsed line. All ranges are byte offsets into the line.
 #[derive(Debug, Default)]
@@ -59,14 +59,14 @@ pub(super) struct Field {
 
 /// A resumable search for the end of a line. It tracks enough state to interpret later quotes and newlines.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LineEnd {
+pub struct LineEndScanner {
     in_fields: bool,
     is_quoted: bool,
     equals: usize,
     commas: usize,
 }
 
-impl LineEnd {
+impl LineEndScanner {
     /// Returns true if the scanner is inside a quoted string.
     pub fn is_quoted(&self) -> bool {
         self.is_quoted
@@ -96,14 +96,14 @@ impl LineEnd {
 
 /// Returns the position of the newline that ends the line starting at `at`, or `body.len()`.
 pub(super) fn end_of_line(body: &[u8], at: usize) -> usize {
-    LineEnd::default().find(body, at)
+    LineEndScanner::default().find(body, at)
 }
 
 /// Returns true if `end`, a result of [`end_of_line`], cannot change when more bytes are appended to `body`.
-pub fn ends_surely(body: &[u8], end: usize) -> bool {
+pub fn is_definite_line_end(body: &[u8], end: usize) -> bool {
     // A backslash escapes the next byte only if at least one more byte follows.
-    let may_be_hidden = end + 1 == body.len() && end > 0 && body[end - 1] == b'\\';
-    end < body.len() && !may_be_hidden
+    let may_be_escaped = end + 1 == body.len() && end > 0 && body[end - 1] == b'\\';
+    end < body.len() && !may_be_escaped
 }
 
 /// Returns the position of the first non-blank byte at or after `at`.
@@ -119,7 +119,7 @@ fn is_blank(byte: u8) -> bool {
 }
 
 /// Parses a line that has no leading blanks and no line terminator.
-pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(), Reason> {
+pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(), ParseError> {
     let at = read_key(line, out)?;
     if out.key.len() > KEY_BYTES_MAX {
         return Err(key_too_long(out.key.len()));
@@ -131,12 +131,12 @@ pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(),
     Ok(())
 }
 
-fn key_too_long(bytes: usize) -> Reason {
+fn key_too_long(bytes: usize) -> ParseError {
     format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into()
 }
 
 /// Parses the measurement and tags. Returns the position of the space after them.
-pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
+pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, ParseError> {
     out.tags.clear();
     out.tags_are_sorted = true;
     if line.is_empty() || line[0] == b',' {
@@ -164,7 +164,7 @@ pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
 }
 
 /// Parses one tag. Also returns the position of the comma or space after it.
-fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), Reason> {
+fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), ParseError> {
     let mut at = start;
     if at >= line.len() || matches!(line[at], b' ' | b',' | b'=') {
         return Err("missing tag key".into());
@@ -205,7 +205,7 @@ fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), Reason> {
     }
 }
 
-fn check_tags(line: &[u8], out: &mut Line) -> Result<(), Reason> {
+fn check_tags(line: &[u8], out: &mut Line) -> Result<(), ParseError> {
     let key = |tag: &Tag| &line[tag.key.clone()];
     for pair in out.tags.windows(2) {
         match key(&pair[0]).cmp(key(&pair[1])) {
@@ -227,7 +227,7 @@ fn check_tags(line: &[u8], out: &mut Line) -> Result<(), Reason> {
 }
 
 /// Returns the range of the field set, and validates every value except strings.
-fn find_fields(line: &[u8], at: usize, options: &Options) -> Result<Range<usize>, Reason> {
+fn find_fields(line: &[u8], at: usize, options: &Options) -> Result<Range<usize>, ParseError> {
     let start = skip_blanks(line, at);
     let mut at = start;
     let mut is_quoted = false;
@@ -281,12 +281,12 @@ fn find_fields(line: &[u8], at: usize, options: &Options) -> Result<Range<usize>
     Ok(start..at)
 }
 
-fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(), Reason> {
+fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(), ParseError> {
     out.fields.clear();
     let mut at = fields.start;
     while at < fields.end {
         let name_end = (at..fields.end)
-            .find(|&here| line[here] == b'=' && (here == at || line[here - 1] != b'\\'))
+            .find(|&position| line[position] == b'=' && (position == at || line[position - 1] != b'\\'))
             .unwrap_or(fields.end);
         if name_end + 2 > fields.end {
             let name = String::from_utf8_lossy(&line[at..name_end]);
@@ -299,7 +299,7 @@ fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(),
             return Err(key_too_long(size));
         }
         let value = name_end + 1..value_end;
-        let field_type = type_of(&line[value.clone()])?;
+        let field_type = infer_type(&line[value.clone()])?;
         out.fields.push(Field { name, value, field_type });
         at = value_end + 1;
     }
@@ -324,7 +324,7 @@ fn end_of_value(line: &[u8], mut at: usize, end: usize) -> usize {
 }
 
 /// Infers the type of a value from its first and last bytes.
-fn type_of(value: &[u8]) -> Result<FieldType, Reason> {
+fn infer_type(value: &[u8]) -> Result<FieldType, ParseError> {
     match (value.first(), value.last()) {
         (Some(b'"'), _) if value.len() >= 2 => Ok(FieldType::String),
         (Some(b'0'..=b'9' | b'-' | b'.'), Some(b'i')) => Ok(FieldType::Integer),
@@ -337,7 +337,7 @@ fn type_of(value: &[u8]) -> Result<FieldType, Reason> {
 }
 
 /// Parses the optional timestamp into nanoseconds. Only spaces may follow it.
-fn read_timestamp(line: &[u8], at: usize, options: &Options) -> Result<i64, Reason> {
+fn read_timestamp(line: &[u8], at: usize, options: &Options) -> Result<i64, ParseError> {
     let start = skip_blanks(line, at);
     let mut at = start;
     while at < line.len() && !is_end_of_timestamp(line, at) {
@@ -395,7 +395,7 @@ impl Line {
     }
 
     /// Removes fields named `time`, and all but the last field of each name.
-    pub fn settle_fields(&mut self, line: &[u8]) {
+    pub fn deduplicate_fields(&mut self, line: &[u8]) {
         let name = |field: &Field| unescape_name(&line[field.name.clone()]);
         self.fields.retain(|field| &line[field.name.clone()] != b"time");
         // Compare small field sets pairwise. Sort large ones to avoid quadratic time.
@@ -414,14 +414,14 @@ impl Line {
         }
         let mut order: Vec<usize> = (0..self.fields.len()).collect();
         order.sort_by(|&a, &b| name(&self.fields[a]).cmp(&name(&self.fields[b])).then(a.cmp(&b)));
-        let mut is_kept = vec![true; self.fields.len()];
+        let mut keep = vec![true; self.fields.len()];
         for pair in order.windows(2) {
             if name(&self.fields[pair[0]]) == name(&self.fields[pair[1]]) {
-                is_kept[pair[0]] = false;
+                keep[pair[0]] = false;
             }
         }
-        let mut kept = is_kept.into_iter();
-        self.fields.retain(|_| kept.next() == Some(true));
+        let mut keep_flags = keep.into_iter();
+        self.fields.retain(|_| keep_flags.next() == Some(true));
     }
 
     /// Returns true if the measurement, tag keys and tag values are printable UTF-8.
@@ -467,7 +467,7 @@ pub(super) fn unescape_name(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Appends a value in batch encoding.
-pub(super) fn put_value(out: &mut Vec<u8>, value: &[u8], field_type: FieldType) -> Result<(), Reason> {
+pub(super) fn put_value(out: &mut Vec<u8>, value: &[u8], field_type: FieldType) -> Result<(), ParseError> {
     match field_type {
         FieldType::Float => out.extend_from_slice(&number::read_f64(value)?.to_le_bytes()),
         FieldType::Integer => put_varint(out, zigzag(number::read_i64(&value[..value.len() - 1])?)),

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use super::line::Reason;
+use super::line::ParseError;
 
 /// InfluxDB's error message. The bounds are `TIME_MIN` and `TIME_MAX`.
 pub(super) const TIME_OUT_OF_RANGE: &str = "time outside range -9223372036854775806 - 9223372036854775806";
-const INVALID_NUMBER: Reason = Cow::Borrowed("invalid number");
-const INVALID_BOOLEAN: Reason = Cow::Borrowed("invalid boolean");
+const INVALID_NUMBER: ParseError = Cow::Borrowed("invalid number");
+const INVALID_BOOLEAN: ParseError = Cow::Borrowed("invalid boolean");
 
 /// The lengths at which an integer can overflow. Validation converts only numbers at least this long.
 const INTEGER_CHARACTERS_SAFE: usize = 19;
@@ -16,7 +16,7 @@ const UNSIGNED_CHARACTERS_SAFE: usize = 20;
 const FLOAT_CHARACTERS_SAFE: usize = 309;
 
 /// Validates the number at `start`. Returns the position of the comma or space after it.
-pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> Result<usize, Reason> {
+pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> Result<usize, ParseError> {
     let mut at = start;
     let is_negative = line[at] == b'-';
     if is_negative {
@@ -77,7 +77,7 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
 }
 
 /// Validates the boolean at `start`. Returns the position of the comma or space after it.
-pub(super) fn check_boolean(line: &[u8], start: usize) -> Result<usize, Reason> {
+pub(super) fn check_boolean(line: &[u8], start: usize) -> Result<usize, ParseError> {
     let rest = &line[start..];
     let end = rest.iter().position(|byte| matches!(byte, b',' | b' ')).unwrap_or(rest.len());
     match &rest[..end] {
@@ -89,19 +89,19 @@ pub(super) fn check_boolean(line: &[u8], start: usize) -> Result<usize, Reason> 
 }
 
 /// Parses a decimal integer with an optional minus sign. Errors match those of Go's `strconv`.
-pub(super) fn read_i64(text: &[u8]) -> Result<i64, Reason> {
+pub(super) fn read_i64(text: &[u8]) -> Result<i64, ParseError> {
     let (is_negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
         digits => (false, digits),
     };
-    let magnitude = read_digits(digits).map_err(|problem| strconv("ParseInt", text, problem))?;
+    let magnitude = read_digits(digits).map_err(|problem| strconv_error("ParseInt", text, problem))?;
     let value =
         if is_negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() };
-    value.ok_or_else(|| strconv("ParseInt", text, OUT_OF_RANGE))
+    value.ok_or_else(|| strconv_error("ParseInt", text, OUT_OF_RANGE))
 }
 
-pub(super) fn read_u64(text: &[u8]) -> Result<u64, Reason> {
-    read_digits(text).map_err(|problem| strconv("ParseUint", text, problem))
+pub(super) fn read_u64(text: &[u8]) -> Result<u64, ParseError> {
+    read_digits(text).map_err(|problem| strconv_error("ParseUint", text, problem))
 }
 
 const OUT_OF_RANGE: &str = "value out of range";
@@ -120,25 +120,25 @@ fn read_digits(digits: &[u8]) -> Result<u64, &'static str> {
     Ok(value)
 }
 
-fn strconv(function: &str, text: &[u8], problem: &str) -> Reason {
+fn strconv_error(function: &str, text: &[u8], problem: &str) -> ParseError {
     format!("strconv.{function}: parsing \"{}\": {problem}", String::from_utf8_lossy(text)).into()
 }
 
 /// Parses a finite decimal float.
-pub(super) fn read_f64(text: &[u8]) -> Result<f64, Reason> {
+pub(super) fn read_f64(text: &[u8]) -> Result<f64, ParseError> {
     match fast_float2::parse::<f64, _>(text) {
         Ok(value) if value.is_finite() => Ok(value),
         _ => Err("invalid float".into()),
     }
 }
 
-const ZEROS: u64 = 0x3030_3030_3030_3030;
+const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// Returns the number of leading digits in eight bytes, and the bytes with ASCII digits mapped to 0
 /// through 9.
 #[inline(always)]
 fn leading_digits(text: [u8; 8]) -> (usize, u64) {
-    let digits = u64::from_le_bytes(text) ^ ZEROS;
+    let digits = u64::from_le_bytes(text) ^ ASCII_ZEROS;
     // Set the high bit of each byte above nine. A carry can only affect bytes after the first such byte.
     let above_nine = (digits.wrapping_add(0x7676_7676_7676_7676) | digits) & 0x8080_8080_8080_8080;
     (above_nine.trailing_zeros() as usize / 8, digits)
@@ -157,15 +157,15 @@ fn join_digits(digits: u64, count: usize) -> u64 {
 }
 
 #[inline(always)]
-fn eight_at(body: &[u8], at: usize) -> Option<[u8; 8]> {
+fn load_8_bytes(body: &[u8], at: usize) -> Option<[u8; 8]> {
     body.get(at..)?.first_chunk().copied()
 }
 
 /// Parses the digits at `at` and returns the value and end position. Returns `None` if there are no digits,
 /// the value overflows, or an eight-byte load would pass the end of the body.
 #[inline(always)]
-pub(super) fn read_plain_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
-    let (count, digits) = leading_digits(eight_at(body, at)?);
+pub(super) fn read_fast_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
+    let (count, digits) = leading_digits(load_8_bytes(body, at)?);
     if count == 8 {
         return read_long_u63(body, at + 8, join_digits(digits, 8));
     }
@@ -173,12 +173,12 @@ pub(super) fn read_plain_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
 }
 
 /// The size of the window that holds a field name and a short number.
-const PIECE: usize = 64;
+const WINDOW_BYTES: usize = 64;
 
 /// Parses one to four digits like [`read_fast_u63`], using 32-bit arithmetic.
 #[inline(always)]
-pub(super) fn read_few_digits(text: &[u8; PIECE], start: usize) -> Option<(u64, usize)> {
-    let digits = u32::from_le_bytes(*text[start..].first_chunk()?) ^ ZEROS as u32;
+pub(super) fn read_few_digits(text: &[u8; WINDOW_BYTES], start: usize) -> Option<(u64, usize)> {
+    let digits = u32::from_le_bytes(*text[start..].first_chunk()?) ^ ASCII_ZEROS as u32;
     let above_nine = (digits.wrapping_add(0x7676_7676) | digits) & 0x8080_8080;
     let count = above_nine.trailing_zeros() / 8;
     if count == 0 {
@@ -194,7 +194,7 @@ pub(super) fn read_few_digits(text: &[u8; PIECE], start: usize) -> Option<(u64, 
 #[inline]
 fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
     const POWERS: [u64; 9] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000];
-    let (count, digits) = leading_digits(eight_at(body, at)?);
+    let (count, digits) = leading_digits(load_8_bytes(body, at)?);
     if count == 0 {
         return Some((first as i64, at));
     }
@@ -203,7 +203,7 @@ fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
         return Some((value as i64, at + count));
     }
     let at = at + 8;
-    let (count, digits) = leading_digits(eight_at(body, at)?);
+    let (count, digits) = leading_digits(load_8_bytes(body, at)?);
     match count {
         0 => Some((value as i64, at)),
         // Any number of up to 19 digits fits in a `u64`.
@@ -222,7 +222,7 @@ const POWERS_OF_TEN: [f64; 23] = [
 /// Parses the float at `at` exactly as `check_number` and `read_f64` would, and returns it with its end
 /// position. Returns `None` if it is invalid or has a type suffix. The caller checks the following byte.
 #[inline(always)]
-pub(super) fn read_plain_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
+pub(super) fn read_fast_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     match read_short_f64(body, at) {
         Some((value, end)) if matches!(body.get(end), Some(b',' | b' ' | b'\n')) => Some((value, end)),
         _ => read_longer_f64(body, at),
@@ -267,18 +267,18 @@ fn read_longer_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
 pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let is_negative = *body.get(at)? == b'-';
     let start = at + usize::from(is_negative);
-    let text = eight_at(body, start)?;
+    let text = load_8_bytes(body, start)?;
     let bytes = u64::from_le_bytes(text);
-    let (whole, _) = leading_digits(text);
+    let (integer_digits, _) = leading_digits(text);
     // Remove the decimal point to make the digits contiguous.
-    let point = usize::from(bytes.checked_shr(8 * whole as u32).unwrap_or(0) as u8 == b'.');
-    let before_point = !(u64::MAX << (8 * (whole & 7)));
+    let point = usize::from(bytes.checked_shr(8 * integer_digits as u32).unwrap_or(0) as u8 == b'.');
+    let before_point = !(u64::MAX << (8 * (integer_digits & 7)));
     let joined = bytes & before_point | (bytes >> (8 * point)) & !before_point;
     let (count, digits) = leading_digits(joined.to_le_bytes());
     if count == 0 {
         return None;
     }
-    let value = join_digits(digits, count) as f64 / POWERS_OF_TEN[count - whole];
+    let value = join_digits(digits, count) as f64 / POWERS_OF_TEN[count - integer_digits];
     Some((if is_negative { -value } else { value }, start + count + point))
 }
 
@@ -306,51 +306,51 @@ mod tests {
     use super::*;
 
     /// Parses `text`, returning `None` unless all of it is consumed.
-    fn plain_u63(text: &str) -> Option<i64> {
+    fn parse_u63(text: &str) -> Option<i64> {
         let body = format!("{text}i,next=1 2345");
-        read_plain_u63(body.as_bytes(), 0).filter(|(_, end)| *end == text.len()).map(|(value, _)| value)
+        read_fast_u63(body.as_bytes(), 0).filter(|(_, end)| *end == text.len()).map(|(value, _)| value)
     }
 
     #[test]
-    fn digits_of_every_count_are_read_and_everything_else_is_not() {
+    fn digits_of_any_length_parse_and_non_digits_do_not() {
         for count in 1..=18 {
             let text = &"1234567890123456789"[..count];
-            assert_eq!(plain_u63(text), text.parse().ok());
+            assert_eq!(parse_u63(text), text.parse().ok());
             for at in 0..count {
                 for byte in ["/", ":", "-", " ", "\0", "\u{7f}", "\u{e9}"] {
                     let mut broken = text.to_owned();
                     broken.replace_range(at..at + 1, byte);
-                    assert_eq!(plain_u63(&broken), None, "{broken:?}");
+                    assert_eq!(parse_u63(&broken), None, "{broken:?}");
                 }
             }
         }
-        assert_eq!(plain_u63("9223372036854775807"), Some(i64::MAX));
-        assert_eq!(plain_u63("9223372036854775808"), None);
-        assert_eq!(plain_u63(""), None);
-        assert_eq!(plain_u63("00000000000000000001"), None);
+        assert_eq!(parse_u63("9223372036854775807"), Some(i64::MAX));
+        assert_eq!(parse_u63("9223372036854775808"), None);
+        assert_eq!(parse_u63(""), None);
+        assert_eq!(parse_u63("00000000000000000001"), None);
     }
 
     proptest! {
         #[test]
-        fn whole_numbers_are_read(value: u64, shift in 1u32..64) {
+        fn integers_round_trip(value: u64, shift in 1u32..64) {
             let value = (value >> shift) as i64;
-            prop_assert_eq!(plain_u63(&value.to_string()), Some(value));
+            prop_assert_eq!(parse_u63(&value.to_string()), Some(value));
         }
 
         #[test]
-        fn plain_floats_are_those_of_the_library(
+        fn fast_float_parsing_matches_the_slow_path(
             text in "-?[0-9]{0,22}(\\.[0-9]{0,22})?([eE][+-]?[0-9]{1,3})?",
         ) {
             let body = format!("{text} 1234567890");
-            let plain = read_plain_f64(body.as_bytes(), 0);
+            let fast = read_fast_f64(body.as_bytes(), 0);
             let exact = match check_number(body.as_bytes(), 0, false) {
                 Ok(_) if matches!(body.as_bytes()[0], b'0'..=b'9' | b'.' | b'-') => {
                     read_f64(text.as_bytes()).ok()
                 }
                 _ => None,
             };
-            prop_assert_eq!(plain.map(|(value, _)| value.to_bits()), exact.map(f64::to_bits), "{}", text);
-            prop_assert!(plain.is_none_or(|(_, end)| end == text.len()));
+            prop_assert_eq!(fast.map(|(value, _)| value.to_bits()), exact.map(f64::to_bits), "{}", text);
+            prop_assert!(fast.is_none_or(|(_, end)| end == text.len()));
         }
     }
 }

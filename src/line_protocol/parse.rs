@@ -3,11 +3,11 @@
 
 use tidemark_engine::model::series_key;
 
-use super::encoding::{BYTE_ORDER_MARK, utf16};
-use super::fast::{self, Fast};
-use super::line::{self, Line, Reason};
-use super::tables::{Shape, Tables, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Refusal, Sink, uncached};
+use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
+use super::fast::{self, FastPath};
+use super::line::{self, Line, ParseError};
+use super::tables::{ParseCache, Shape, extend_signature, start_signature};
+use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Sink, uncached};
 
 /// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
@@ -26,18 +26,18 @@ pub enum Step {
 /// Buffers and cached series and shapes, reused across bodies. Each concurrent parser needs its own.
 #[derive(Debug, Default)]
 pub struct Scratch {
-    pub(super) tables: Tables,
+    pub(super) tables: ParseCache,
     line: Line,
     pub(super) values: Vec<u8>,
     signature: Vec<u8>,
     key: Vec<u8>,
-    pub(super) fast: Fast,
+    pub(super) fast: FastPath,
 }
 
 impl Scratch {
     /// Takes the latest new series key that is not valid UTF-8, for logging. Such keys are stored unchanged.
-    pub fn take_key_not_utf8(&mut self) -> Option<String> {
-        self.tables.not_utf8.take()
+    pub fn take_non_utf8_key(&mut self) -> Option<String> {
+        self.tables.non_utf8_key.take()
     }
 }
 
@@ -49,8 +49,8 @@ pub struct Parser {
     /// The current position in the body or chunk.
     at: usize,
     /// True if more chunks follow the current one.
-    is_piece: bool,
-    is_begun: bool,
+    has_more_chunks: bool,
+    is_started: bool,
     /// True if the body is UTF-16. The error has been recorded, and the body is skipped.
     is_utf16: bool,
     line: u32,
@@ -62,10 +62,10 @@ pub struct Parser {
 }
 
 /// The result of parsing one line on the slow path.
-enum Outcome {
-    Taken,
+enum LineOutcome {
+    Consumed,
     Paused,
-    Bad(Reason),
+    Invalid(ParseError),
 }
 
 impl Parser {
@@ -77,8 +77,8 @@ impl Parser {
             options,
             now,
             at: 0,
-            is_piece: false,
-            is_begun: false,
+            has_more_chunks: false,
+            is_started: false,
             is_utf16: false,
             line: 0,
             errors: String::new(),
@@ -93,9 +93,9 @@ impl Parser {
     ///
     /// Unless `is_last` is set, the chunk must end with a newline. Its last line is left unconsumed if that
     /// newline may be escaped or quoted.
-    pub fn begin_piece(&mut self, is_last: bool) {
+    pub fn begin_chunk(&mut self, is_last: bool) {
         self.at = 0;
-        self.is_piece = !is_last;
+        self.has_more_chunks = !is_last;
     }
 
     /// Returns the number of bytes parsed in the body or current chunk.
@@ -109,9 +109,9 @@ impl Parser {
     /// enforce.
     pub fn step<S: Sink>(&mut self, body: &[u8], sink: &mut S, bytes_max: usize) -> Step {
         assert!(u32::try_from(body.len()).is_ok(), "BUG: body is 4 GiB or larger");
-        if !self.is_begun && !body.is_empty() {
-            self.is_begun = true;
-            self.begin_text(body);
+        if !self.is_started && !body.is_empty() {
+            self.is_started = true;
+            self.check_encoding(body);
         }
         let stop = self.at.saturating_add(bytes_max);
         if self.is_utf16 {
@@ -124,33 +124,33 @@ impl Parser {
             if self.fast_path {
                 let (at, line, now) = (self.at, self.line, self.now);
                 let (options, scratch) = (&self.options, &mut self.scratch);
-                let read = match scratch.tables.are_passing() {
+                let result = match scratch.tables.is_series_cache_disabled() {
                     true => uncached::read_line(body, at, line, now, options, scratch, sink)
-                        .unwrap_or(fast::Read::Unknown),
+                        .unwrap_or(fast::FastResult::Fallback),
                     false => fast::read_line(body, at, line, now, options, scratch, sink),
                 };
-                match read {
-                    fast::Read::Taken { next } => {
+                match result {
+                    fast::FastResult::Accepted { next } => {
                         self.at = next;
                         self.line += 1;
                         self.lines_fast += 1;
                         continue;
                     }
-                    fast::Read::Paused => return Step::Paused,
-                    fast::Read::Unknown => {}
+                    fast::FastResult::Paused => return Step::Paused,
+                    fast::FastResult::Fallback => {}
                 }
             }
             let end = line::end_of_line(body, self.at);
-            if self.is_piece && !line::ends_surely(body, end) {
+            if self.has_more_chunks && !line::is_definite_line_end(body, end) {
                 return Step::Done;
             }
             let start = text_start(&body[..end], self.at);
-            let text = without_end(&body[start..end]);
+            let text = trim_line_end(&body[start..end]);
             if !text.is_empty() && text[0] != b'#' {
                 match self.read_line(text, sink) {
-                    Outcome::Taken => {}
-                    Outcome::Paused => return Step::Paused,
-                    Outcome::Bad(reason) => self.note_error(text, &reason),
+                    LineOutcome::Consumed => {}
+                    LineOutcome::Paused => return Step::Paused,
+                    LineOutcome::Invalid(reason) => self.record_error(text, &reason),
                 }
             }
             self.at = end + 1;
@@ -160,10 +160,10 @@ impl Parser {
     }
 
     /// Skips a byte-order mark, or rejects the body if it is UTF-16.
-    fn begin_text(&mut self, body: &[u8]) {
+    fn check_encoding(&mut self, body: &[u8]) {
         if body.starts_with(BYTE_ORDER_MARK) {
             self.at = BYTE_ORDER_MARK.len();
-        } else if utf16(body).is_some() {
+        } else if detect_utf16(body).is_some() {
             self.is_utf16 = true;
             self.lines_failed += 1;
             self.errors
@@ -188,7 +188,7 @@ impl Parser {
         (errors, self.scratch)
     }
 
-    fn note_error(&mut self, text: &[u8], reason: &str) {
+    fn record_error(&mut self, text: &[u8], reason: &str) {
         self.lines_failed += 1;
         if self.errors.len() > ERROR_BYTES_MAX {
             return;
@@ -203,44 +203,44 @@ impl Parser {
     }
 
     /// Parses one line on the slow path.
-    fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> Outcome {
+    fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> LineOutcome {
         let mut parsed = std::mem::take(&mut self.scratch.line);
         let outcome = match line::read(text, &self.options, &mut parsed) {
-            Ok(()) => self.offer(text, &mut parsed, sink),
-            Err(reason) => Outcome::Bad(reason),
+            Ok(()) => self.emit_line(text, &mut parsed, sink),
+            Err(reason) => LineOutcome::Invalid(reason),
         };
         self.scratch.line = parsed;
         outcome
     }
 
     /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
-    fn offer<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> Outcome {
-        let refusal = |parsed: &Line, sink: &mut S, make: for<'a> fn(&'a [u8]) -> Refusal<'a>| {
-            sink.refuse(self.line, &make(&parsed.name(text)));
-            Outcome::Taken
+    fn emit_line<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> LineOutcome {
+        let reject = |parsed: &Line, sink: &mut S, make: for<'a> fn(&'a [u8]) -> Rejection<'a>| {
+            sink.reject(self.line, &make(&parsed.name(text)));
+            LineOutcome::Consumed
         };
         if parsed.has_time_tag(text) {
-            return refusal(parsed, sink, |measurement| Refusal::TimeTag { measurement });
+            return reject(parsed, sink, |measurement| Rejection::TimeTag { measurement });
         }
         if self.options.validate_keys && !parsed.key_is_printable(text) {
-            sink.refuse(self.line, &Refusal::InvalidUnicode { key: &text[parsed.key.clone()] });
-            return Outcome::Taken;
+            sink.reject(self.line, &Rejection::InvalidUnicode { key: &text[parsed.key.clone()] });
+            return LineOutcome::Consumed;
         }
-        parsed.settle_fields(text);
+        parsed.deduplicate_fields(text);
         if parsed.fields.is_empty() {
-            return refusal(parsed, sink, |measurement| Refusal::TimeFieldOnly { measurement });
+            return reject(parsed, sink, |measurement| Rejection::TimeFieldOnly { measurement });
         }
-        let spelling = match self.spelling(text, parsed) {
-            Ok(spelling) => spelling,
-            Err(reason) => return Outcome::Bad(reason),
+        let raw_key_id = match self.intern_key(text, parsed) {
+            Ok(raw_key_id) => raw_key_id,
+            Err(reason) => return LineOutcome::Invalid(reason),
         };
         for (row, fields) in parsed.fields.chunks(ROW_FIELDS_MAX).enumerate() {
             let shape = match self.encode(text, parsed, fields) {
                 Ok(shape) => shape,
-                Err(reason) => return Outcome::Bad(reason),
+                Err(reason) => return LineOutcome::Invalid(reason),
             };
             let tables = &self.scratch.tables;
-            let series = tables.series_of(spelling);
+            let series = tables.series_id(raw_key_id);
             let point = Point {
                 line: self.line,
                 series,
@@ -253,21 +253,21 @@ impl Parser {
             };
             let hash = point.hash;
             if sink.point(&point) == Flow::Pause && row == 0 {
-                return Outcome::Paused;
+                return LineOutcome::Paused;
             }
-            self.scratch.tables.note_passed(hash);
-            self.scratch.fast.learn(&mut self.scratch.tables, spelling, shape);
+            self.scratch.tables.record_uncached(hash);
+            self.scratch.fast.update_predictions(&mut self.scratch.tables, raw_key_id, shape);
         }
-        Outcome::Taken
+        LineOutcome::Consumed
     }
 
     /// Returns the raw key ID for the line's key, adding the key if it is new.
-    fn spelling(&mut self, text: &[u8], parsed: &Line) -> Result<u32, Reason> {
+    fn intern_key(&mut self, text: &[u8], parsed: &Line) -> Result<u32, ParseError> {
         let raw = &text[parsed.key.clone()];
         let hash = series_key::hash(raw);
         let tables = &mut self.scratch.tables;
-        if let Some(spelling) = tables.find(hash, raw) {
-            return Ok(spelling);
+        if let Some(raw_key_id) = tables.find(hash, raw) {
+            return Ok(raw_key_id);
         }
         let measurement = parsed.name(text);
         if parsed.key_is_canonical(text) {
@@ -279,11 +279,11 @@ impl Parser {
             let bytes = self.scratch.key.len();
             return Err(format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into());
         }
-        Ok(tables.add_other(raw, hash, &self.scratch.key, &measurement))
+        Ok(tables.add_alias(raw, hash, &self.scratch.key, &measurement))
     }
 
     /// Encodes the values of `fields` into the scratch buffer and returns their shape ID.
-    fn encode(&mut self, text: &[u8], parsed: &Line, fields: &[line::Field]) -> Result<u32, Reason> {
+    fn encode(&mut self, text: &[u8], parsed: &Line, fields: &[line::Field]) -> Result<u32, ParseError> {
         let Scratch { values, signature, tables, .. } = &mut self.scratch;
         values.clear();
         signature.clear();
@@ -295,7 +295,7 @@ impl Parser {
         }
         // The fast path requires exactly these names, so it never matches this shape to a line with a `time`
         // field or a duplicate field.
-        Ok(tables.shape_with(signature, || {
+        Ok(tables.intern_shape(signature, || {
             let names: Vec<_> = fields
                 .iter()
                 .map(|field| (field.field_type, line::unescape_name(&text[field.name.clone()]).into_owned()))
@@ -305,7 +305,7 @@ impl Parser {
                 signature: Vec::new(),
                 measurement: parsed.name(text).into_owned(),
                 measurement_id,
-                pattern: fast::Pattern::new(&parsed.name(text), &names),
+                pattern: fast::ShapePattern::new(&parsed.name(text), &names),
                 fields: names,
             }
         }))
@@ -324,7 +324,7 @@ fn text_start(line: &[u8], at: usize) -> usize {
 
 /// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.
 /// The last line can still end in a newline if it has an unclosed quote.
-fn without_end(line: &[u8]) -> &[u8] {
+fn trim_line_end(line: &[u8]) -> &[u8] {
     let mut line = line.strip_suffix(b"\n").unwrap_or(line);
     while let Some(rest) = line.strip_suffix(b"\r") {
         line = rest;
@@ -335,38 +335,33 @@ fn without_end(line: &[u8]) -> &[u8] {
 /// See [`super::fuzz`].
 pub(super) fn fuzz(body: &[u8]) {
     for unsigned in [false, true] {
-        let (plain, _) = collect(body, unsigned, false, Scratch::default());
+        let (slow, _) = collect(body, unsigned, false, Scratch::default());
         let (fast, scratch) = collect(body, unsigned, true, Scratch::default());
-        assert_eq!(fast, plain, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
-        let (again, mut scratch) = collect(body, unsigned, true, scratch);
+        assert_eq!(fast, slow, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
+        let (warm, mut scratch) = collect(body, unsigned, true, scratch);
+        assert_eq!(warm, slow, "BUG: warm cache changes the result for {:?}", String::from_utf8_lossy(body));
+        scratch.tables.disable_series_cache();
+        let (uncached, scratch) = collect(body, unsigned, true, scratch);
         assert_eq!(
-            again,
-            plain,
-            "BUG: warm cache changes the result for {:?}",
-            String::from_utf8_lossy(body)
-        );
-        scratch.tables.let_series_pass();
-        let (passing, scratch) = collect(body, unsigned, true, scratch);
-        assert_eq!(
-            passing,
-            plain,
+            uncached,
+            slow,
             "BUG: uncached mode changes the result for {:?}",
             String::from_utf8_lossy(body)
         );
-        let pieces = collect_pieces(body, unsigned, scratch);
-        assert_eq!(pieces, plain, "BUG: chunking changes the result for {:?}", String::from_utf8_lossy(body));
+        let chunked = collect_chunked(body, unsigned, scratch);
+        assert_eq!(chunked, slow, "BUG: chunking changes the result for {:?}", String::from_utf8_lossy(body));
     }
 }
 
 /// A parser's complete output: points, rejections and the error text.
 #[derive(Debug, PartialEq)]
-struct Collected {
+struct ParseOutput {
     points: Vec<(u32, Vec<u8>, u64, Vec<u8>, Vec<(u8, Vec<u8>)>, i64, Vec<u8>, Vec<u8>)>,
-    refusals: Vec<(u32, String)>,
+    rejections: Vec<(u32, String)>,
     errors: Option<String>,
 }
 
-impl Sink for Collected {
+impl Sink for ParseOutput {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash does not match the key");
         let mut rest = point.values;
@@ -388,8 +383,8 @@ impl Sink for Collected {
         Flow::Continue
     }
 
-    fn refuse(&mut self, line: u32, reason: &Refusal<'_>) {
-        self.refusals.push((line, reason.to_string()));
+    fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
+        self.rejections.push((line, reason.to_string()));
     }
 }
 
@@ -398,23 +393,23 @@ fn fuzz_options(unsigned: bool) -> Options {
 }
 
 /// Parses a body in two chunks, split after the last newline in its first half.
-fn collect_pieces(body: &[u8], unsigned: bool, scratch: Scratch) -> Collected {
+fn collect_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
-    let mut sink = Collected { points: Vec::new(), refusals: Vec::new(), errors: None };
+    let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
     let cut = memchr::memrchr(b'\n', &body[..body.len() / 2]).map_or(0, |newline| newline + 1);
-    parser.begin_piece(false);
+    parser.begin_chunk(false);
     while parser.step(&body[..cut], &mut sink, 64) != Step::Done {}
     let rest = &body[parser.consumed()..];
-    parser.begin_piece(true);
+    parser.begin_chunk(true);
     while parser.step(rest, &mut sink, 64) != Step::Done {}
     sink.errors = parser.into_errors().0;
     sink
 }
 
-fn collect(body: &[u8], unsigned: bool, fast_path: bool, scratch: Scratch) -> (Collected, Scratch) {
+fn collect(body: &[u8], unsigned: bool, fast_path: bool, scratch: Scratch) -> (ParseOutput, Scratch) {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
     parser.fast_path = fast_path;
-    let mut sink = Collected { points: Vec::new(), refusals: Vec::new(), errors: None };
+    let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
     while parser.step(body, &mut sink, 64) != Step::Done {}
     let scratch;
     (sink.errors, scratch) = parser.into_errors();

@@ -12,30 +12,30 @@ use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, batch, series_key};
 use super::format::{put_point, put_row};
 use super::line::is_printable;
 use super::number::TIME_OUT_OF_RANGE;
-use super::tables::{Shape, Tables, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Refusal, Sink, Step};
+use super::tables::{ParseCache, Shape, extend_signature, start_signature};
+use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, Step};
 
 /// The approximate memory overhead of a row and of a series, excluding values and key.
 const ROW_BYTES: usize = size_of::<Row>();
 const SERIES_BYTES: usize = 64;
 
 /// The maximum total size of the lines retained for rejected points. Beyond it, only the reason is retained.
-const REFUSED_BYTES_MAX: usize = 1 << 20;
+const REJECTED_BYTES_MAX: usize = 1 << 20;
 
 /// The points of one batch or request, for a single database and retention policy.
 #[derive(Debug, Default)]
 pub struct Points {
-    tables: Tables,
+    tables: ParseCache,
     rows: Vec<Row>,
     /// The values of all rows, in batch encoding.
     values: Vec<u8>,
     /// Rejection reasons, each with the series key if the series itself is invalid.
-    refusals: Vec<(String, Vec<u8>)>,
+    rejections: Vec<(String, Vec<u8>)>,
     /// The rejected points as concatenated lines.
-    refused_lines: Vec<u8>,
+    rejected_lines: Vec<u8>,
     validate_keys: bool,
     /// The first name that had trailing backslashes trimmed.
-    cut: Option<String>,
+    trimmed_name: Option<String>,
     bytes: usize,
     key: Vec<u8>,
     signature: Vec<u8>,
@@ -50,7 +50,7 @@ enum Row {
         /// The offset and length in `values`.
         values: (u32, u32),
     },
-    Refused {
+    Rejected {
         /// An index into `rejections`.
         reason: u32,
         /// The offset and length in `rejected_lines`.
@@ -83,8 +83,8 @@ impl Points {
     }
 
     /// Returns the first name that had trailing backslashes trimmed, if any.
-    pub fn cut_name(&self) -> Option<&str> {
-        self.cut.as_deref()
+    pub fn trimmed_name(&self) -> Option<&str> {
+        self.trimmed_name.as_deref()
     }
 
     /// Returns a series handle for [`add`](Self::add). Tags with empty values are skipped.
@@ -93,12 +93,12 @@ impl Points {
         measurement: &'n [u8],
         tags: impl IntoIterator<Item = (&'n [u8], &'n [u8])>,
     ) -> Series {
-        let measurement = self.storable(measurement);
+        let measurement = self.sanitize_name(measurement);
         let mut escaped = Vec::new();
         for (name, value) in tags {
-            let value = self.storable(value);
+            let value = self.sanitize_name(value);
             if !value.is_empty() {
-                escaped.push((escape_tag(self.storable(name)), value));
+                escaped.push((escape_tag(self.sanitize_name(name)), value));
             }
         }
         if !escaped.is_sorted_by(|a, b| a.0 <= b.0) {
@@ -112,17 +112,17 @@ impl Points {
             self.key.push(b'=');
             series_key::escape_tag_into(&mut self.key, value);
         }
-        if let Some(reason) = self.refusal(&measurement, &escaped) {
+        if let Some(reason) = self.validation_error(&measurement, &escaped) {
             let mut key = std::mem::take(&mut self.key);
             key.truncate(KEY_BYTES_MAX);
-            return Series(Err(self.refuse(reason, key)));
+            return Series(Err(self.add_rejection(reason, key)));
         }
         let hash = series_key::hash(&self.key);
-        let spelling = self.tables.find(hash, &self.key).unwrap_or_else(|| {
+        let raw_key_id = self.tables.find(hash, &self.key).unwrap_or_else(|| {
             self.bytes += self.key.len() + SERIES_BYTES;
             self.tables.add_canonical(&self.key, hash, &measurement)
         });
-        Series(Ok(self.tables.series_of(spelling)))
+        Series(Ok(self.tables.series_id(raw_key_id)))
     }
 
     /// Adds a point, unless `fields` is empty. The caller must pass only storable values.
@@ -132,36 +132,36 @@ impl Points {
         timestamp: i64,
         fields: impl IntoIterator<Item = (&'n [u8], Value)>,
     ) {
-        let number = match series.0 {
-            Ok(number) => number,
-            Err(reason) => return self.add_refused(reason, None, timestamp, fields),
+        let series_id = match series.0 {
+            Ok(series_id) => series_id,
+            Err(reason) => return self.add_rejected_row(reason, None, timestamp, fields),
         };
         if !(TIME_MIN..=TIME_MAX).contains(&timestamp) {
-            let reason = self.refuse(TIME_OUT_OF_RANGE.to_owned(), Vec::new());
-            return self.add_refused(reason, Some(number), timestamp, fields);
+            let reason = self.add_rejection(TIME_OUT_OF_RANGE.to_owned(), Vec::new());
+            return self.add_rejected_row(reason, Some(series_id), timestamp, fields);
         }
-        let (mut start, mut count, mut time) = (self.begin_row(number), 0, None);
+        let (mut start, mut count, mut time) = (self.begin_row(series_id), 0, None);
         for (name, value) in fields {
             if name == b"time" {
                 time = Some(value);
                 continue;
             }
             if count > 0 && count % ROW_FIELDS_MAX == 0 {
-                self.end_row(number, timestamp, start);
-                start = self.begin_row(number);
+                self.end_row(series_id, timestamp, start);
+                start = self.begin_row(series_id);
             }
-            let name = self.storable(name);
+            let name = self.sanitize_name(name);
             extend_signature(&mut self.signature, value.field_type(), &name);
             batch::put_value(&mut self.values, &value);
             count += 1;
         }
         if count > 0 {
-            self.end_row(number, timestamp, start);
+            self.end_row(series_id, timestamp, start);
         } else if let Some(time) = time {
-            let measurement = self.tables.measurement(self.tables.series(number).measurement_id);
-            let reason = Refusal::TimeFieldOnly { measurement }.to_string();
-            let reason = self.refuse(reason, Vec::new());
-            self.add_refused(reason, Some(number), timestamp, [(&b"time"[..], time)]);
+            let measurement = self.tables.measurement(self.tables.series(series_id).measurement_id);
+            let reason = Rejection::TimeFieldOnly { measurement }.to_string();
+            let reason = self.add_rejection(reason, Vec::new());
+            self.add_rejected_row(reason, Some(series_id), timestamp, [(&b"time"[..], time)]);
         }
     }
 
@@ -176,14 +176,14 @@ impl Points {
         let measurement_id = self.tables.series(series).measurement_id;
         let Some(shape) = self.tables.find_shape(&self.signature).or_else(|| self.add_shape(measurement_id))
         else {
-            let shape = Shape::unread(&[], measurement_id, &self.signature);
+            let shape = Shape::from_signature(&[], measurement_id, &self.signature);
             let mut values = &self.values[start..];
             let fields = shape.field_refs().map_while(|(field_type, name)| {
                 batch::take_value(&mut values, field_type).map(|value| (name, value))
             });
             let fields: Vec<_> = fields.collect();
-            let reason = self.refuse("duplicate fields".to_owned(), Vec::new());
-            self.add_refused(reason, Some(series), timestamp, fields);
+            let reason = self.add_rejection("duplicate fields".to_owned(), Vec::new());
+            self.add_rejected_row(reason, Some(series), timestamp, fields);
             return self.values.truncate(start);
         };
         let length = self.values.len() - start;
@@ -194,48 +194,49 @@ impl Points {
 
     /// Adds the shape for `self.signature`. Returns `None` if it has duplicate field names.
     fn add_shape(&mut self, measurement_id: u32) -> Option<u32> {
-        let shape = Shape::unread(self.tables.measurement(measurement_id), measurement_id, &self.signature);
+        let shape =
+            Shape::from_signature(self.tables.measurement(measurement_id), measurement_id, &self.signature);
         let mut names: Vec<_> = shape.fields.iter().map(|(_, name)| name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
             return None;
         }
         self.bytes += self.signature.len() + SERIES_BYTES;
-        Some(self.tables.shape_with(&self.signature, || shape))
+        Some(self.tables.intern_shape(&self.signature, || shape))
     }
 
-    fn refuse(&mut self, reason: String, key: Vec<u8>) -> u32 {
+    fn add_rejection(&mut self, reason: String, key: Vec<u8>) -> u32 {
         self.bytes += reason.len() + key.len() + size_of::<(String, Vec<u8>)>();
-        self.refusals.push((reason, key));
-        self.refusals.len() as u32 - 1
+        self.rejections.push((reason, key));
+        self.rejections.len() as u32 - 1
     }
 
     /// Adds a rejected point. `series` is its series ID, if the series itself is valid.
-    fn add_refused<'n>(
+    fn add_rejected_row<'n>(
         &mut self,
         reason: u32,
         series: Option<u32>,
         timestamp: i64,
         fields: impl IntoIterator<Item = (&'n [u8], Value)>,
     ) {
-        let start = self.refused_lines.len();
-        if start < REFUSED_BYTES_MAX {
-            let key = series.map_or(&*self.refusals[reason as usize].1, |series| self.tables.key(series));
+        let start = self.rejected_lines.len();
+        if start < REJECTED_BYTES_MAX {
+            let key = series.map_or(&*self.rejections[reason as usize].1, |series| self.tables.key(series));
             let fields: Vec<_> = fields.into_iter().collect();
             let fields = fields.iter().map(|(name, value)| (*name, value));
-            put_point(&mut self.refused_lines, key, fields, timestamp);
+            put_point(&mut self.rejected_lines, key, fields, timestamp);
         }
-        let length = self.refused_lines.len() - start;
+        let length = self.rejected_lines.len() - start;
         self.bytes += length + ROW_BYTES;
-        self.rows.push(Row::Refused { reason, line: (start as u32, length as u32) });
+        self.rows.push(Row::Rejected { reason, line: (start as u32, length as u32) });
     }
 
     /// Formats the point at index `at`, even a rejected one, as a line with a nanosecond timestamp.
     pub fn line(&self, at: usize) -> Vec<u8> {
         let mut line = Vec::new();
         match self.rows[at] {
-            Row::Refused { line: (start, length), .. } => {
-                line.extend_from_slice(&self.refused_lines[start as usize..][..length as usize]);
+            Row::Rejected { line: (start, length), .. } => {
+                line.extend_from_slice(&self.rejected_lines[start as usize..][..length as usize]);
             }
             Row::Point { series, shape, timestamp, values: (start, length) } => {
                 let values = &self.values[start as usize..][..length as usize];
@@ -247,8 +248,12 @@ impl Points {
     }
 
     /// Returns the error for the series in `self.key` if it is invalid. The messages match the parser's.
-    fn refusal(&self, measurement: &[u8], tags: &[(Cow<'_, [u8]>, Cow<'_, [u8]>)]) -> Option<String> {
-        let is_printed = || {
+    fn validation_error(
+        &self,
+        measurement: &[u8],
+        tags: &[(Cow<'_, [u8]>, Cow<'_, [u8]>)],
+    ) -> Option<String> {
+        let all_printable = || {
             let names = tags.iter().flat_map(|(name, value)| [name, value]);
             is_printable(measurement) && names.into_iter().all(|name| is_printable(name))
         };
@@ -257,31 +262,31 @@ impl Points {
         } else if tags.iter().any(|(name, _)| name.is_empty()) {
             Some("missing tag key".to_owned())
         } else if tags.iter().any(|(name, _)| name.as_ref() == b"time") {
-            Some(Refusal::TimeTag { measurement }.to_string())
+            Some(Rejection::TimeTag { measurement }.to_string())
         } else if tags.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             Some("duplicate tags".to_owned())
         } else if self.key.len() > KEY_BYTES_MAX {
             Some(format!("max key length exceeded: {} > {KEY_BYTES_MAX}", self.key.len()))
-        } else if self.validate_keys && !is_printed() {
-            Some(Refusal::InvalidUnicode { key: &self.key }.to_string())
+        } else if self.validate_keys && !all_printable() {
+            Some(Rejection::InvalidUnicode { key: &self.key }.to_string())
         } else {
             None
         }
     }
 
     /// Trims trailing backslashes and replaces newlines, so that a series key can hold the name.
-    fn storable<'n>(&mut self, name: &'n [u8]) -> Cow<'n, [u8]> {
-        let mut kept = name;
-        while let Some(rest) = kept.strip_suffix(b"\\") {
-            kept = rest;
+    fn sanitize_name<'n>(&mut self, name: &'n [u8]) -> Cow<'n, [u8]> {
+        let mut trimmed = name;
+        while let Some(rest) = trimmed.strip_suffix(b"\\") {
+            trimmed = rest;
         }
-        if kept.len() < name.len() && self.cut.is_none() {
-            self.cut = Some(String::from_utf8_lossy(name).into_owned());
+        if trimmed.len() < name.len() && self.trimmed_name.is_none() {
+            self.trimmed_name = Some(String::from_utf8_lossy(name).into_owned());
         }
-        if memchr::memchr(b'\n', kept).is_none() {
-            return Cow::Borrowed(kept);
+        if memchr::memchr(b'\n', trimmed).is_none() {
+            return Cow::Borrowed(trimmed);
         }
-        Cow::Owned(kept.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
+        Cow::Owned(trimmed.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
     }
 
     /// Passes up to `points_max` points to the sink, starting at index `at`. Stops early if the sink pauses.
@@ -292,8 +297,8 @@ impl Points {
                 return Step::More;
             }
             match *row {
-                Row::Refused { reason, .. } => {
-                    sink.refuse(*at as u32, &Refusal::Other(&self.refusals[reason as usize].0))
+                Row::Rejected { reason, .. } => {
+                    sink.reject(*at as u32, &Rejection::Other(&self.rejections[reason as usize].0))
                 }
                 Row::Point { series, shape, timestamp, values: (start, length) } => {
                     let point = Point {
@@ -333,9 +338,9 @@ mod tests {
 
     /// Records the points and rejections that a sink receives, as text.
     #[derive(Default)]
-    struct Seen(Vec<String>);
+    struct RecordingSink(Vec<String>);
 
-    impl Sink for Seen {
+    impl Sink for RecordingSink {
         fn point(&mut self, point: &Point<'_>) -> Flow {
             assert_eq!(point.hash, series_key::hash(point.key));
             let mut line = Vec::new();
@@ -344,15 +349,15 @@ mod tests {
             Flow::Continue
         }
 
-        fn refuse(&mut self, line: u32, reason: &Refusal<'_>) {
+        fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
             self.0.push(format!("{line}: {reason}"));
         }
     }
 
     fn check(points: &Points, want: &[&str]) {
-        let mut seen = Seen::default();
-        assert_eq!(points.step(&mut 0, &mut seen, usize::MAX), Step::Done);
-        assert_eq!(seen.0, want);
+        let mut sink = RecordingSink::default();
+        assert_eq!(points.step(&mut 0, &mut sink, usize::MAX), Step::Done);
+        assert_eq!(sink.0, want);
     }
 
     fn add(points: &mut Points, measurement: &str, tags: &[(&str, &str)], value: f64) {
@@ -362,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_has_the_key_that_its_line_would_have() {
+    fn series_key_matches_line_protocol() {
         let mut points = Points::default();
         add(&mut points, "c,p u", &[("b=", "x y"), ("a", "=1,"), ("none", "")], 1.5);
         add(&mut points, "c,p u", &[("a", "=1,"), ("b=", "x y")], 2.0);
@@ -370,10 +375,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_cannot_hold_is_cut_or_written_out() {
+    fn trailing_backslashes_and_newlines_are_sanitized() {
         let mut points = Points::default();
         add(&mut points, "disk", &[("host", "a"), ("volume", r"C:\")], 1.0);
-        assert_eq!(points.cut_name(), Some(r"C:\"));
+        assert_eq!(points.trimmed_name(), Some(r"C:\"));
         add(&mut points, r"disk\\", &[("name\\", r"C:\x\,"), ("only", r"\")], 1.0);
         add(&mut points, "a\nb", &[("t", "c\n")], 1.0);
         check(
@@ -383,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn points_that_may_not_be_stored_say_why_and_leave_the_others() {
+    fn invalid_points_are_rejected_individually() {
         let mut points = Points::new(true);
         add(&mut points, "m", &[("time", "noon")], 1.0);
         add(&mut points, "", &[], 1.0);
@@ -420,18 +425,18 @@ mod tests {
     }
 
     #[test]
-    fn of_very_many_refused_points_the_first_are_kept_as_lines() {
+    fn retained_lines_of_rejected_points_are_bounded() {
         let mut points = Points::default();
         let series = points.series(b"m", [(&b"t"[..], "x".repeat(10_000).as_bytes())]);
         for _ in 0..1_000 {
             points.add(series, i64::MAX, [(&b"v"[..], Value::Integer(1))]);
         }
         assert!(points.line(50).len() > 10_000 && points.line(999).is_empty());
-        assert!(points.bytes() < 2 * REFUSED_BYTES_MAX, "{}", points.bytes());
+        assert!(points.bytes() < 2 * REJECTED_BYTES_MAX, "{}", points.bytes());
     }
 
     #[test]
-    fn a_point_of_very_many_fields_becomes_rows_of_one_time() {
+    fn wide_point_is_split_into_rows() {
         let mut points = Points::default();
         let names: Vec<_> = (0..ROW_FIELDS_MAX + 2).map(|at| format!("f{at}").into_bytes()).collect();
         let series = points.series(b"m", []);
@@ -442,9 +447,9 @@ mod tests {
     }
 
     #[test]
-    fn a_sink_gets_the_point_at_which_it_paused_again() {
-        struct Stubborn(u32, Vec<i64>);
-        impl Sink for Stubborn {
+    fn paused_point_is_offered_again() {
+        struct PausingSink(u32, Vec<i64>);
+        impl Sink for PausingSink {
             fn point(&mut self, point: &Point<'_>) -> Flow {
                 self.0 += 1;
                 if self.0 % 2 == 1 {
@@ -453,12 +458,12 @@ mod tests {
                 self.1.push(point.timestamp);
                 Flow::Continue
             }
-            fn refuse(&mut self, _: u32, _: &Refusal<'_>) {}
+            fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
         }
         let mut points = Points::default();
         let series = points.series(b"m", []);
         (0..5).for_each(|at| points.add(series, at, [(&b"v"[..], Value::Boolean(true))]));
-        let (mut sink, mut at) = (Stubborn(0, Vec::new()), 0);
+        let (mut sink, mut at) = (PausingSink(0, Vec::new()), 0);
         while points.step(&mut at, &mut sink, 2) != Step::Done {}
         assert_eq!(sink.1, [0, 1, 2, 3, 4]);
     }

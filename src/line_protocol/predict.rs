@@ -34,18 +34,18 @@ impl ExpectedText {
     /// Returns true if the text occurs at `at`. Always returns false if fewer than [`EXPECTED_BYTES`] bytes
     /// remain.
     #[inline(always)]
-    pub fn is_at(&self, body: &[u8], at: usize) -> bool {
-        let Some(here) = body.get(at..).and_then(|rest| rest.first_chunk()) else { return false };
-        self.begins(here) && self.long.as_ref().is_none_or(|long| body[at..].starts_with(long))
+    pub fn matches_at(&self, body: &[u8], at: usize) -> bool {
+        let Some(window) = body.get(at..).and_then(|rest| rest.first_chunk()) else { return false };
+        self.matches_prefix(window) && self.long.as_ref().is_none_or(|long| body[at..].starts_with(long))
     }
 
     /// Returns true if `text` starts with the expected text. Only the first [`EXPECTED_BYTES`] bytes are
     /// compared.
     #[inline(always)]
-    pub fn begins(&self, text: &[u8; EXPECTED_BYTES]) -> bool {
-        let here = words(text);
-        let different = |nth: usize| (here[nth] ^ self.bytes[nth]) & self.mask[nth];
-        different(0) | different(1) | different(2) | different(3) == 0
+    pub fn matches_prefix(&self, text: &[u8; EXPECTED_BYTES]) -> bool {
+        let window = words(text);
+        let diff = |nth: usize| (window[nth] ^ self.bytes[nth]) & self.mask[nth];
+        diff(0) | diff(1) | diff(2) | diff(3) == 0
     }
 }
 
@@ -57,7 +57,7 @@ fn words(bytes: &[u8; EXPECTED_BYTES]) -> [u64; WORDS] {
 
 /// The previous line's timestamp, cached because clients send many lines with the same one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LastTime {
+pub(super) struct CachedTimestamp {
     parts: [u64; 3],
     /// The length of the text in bytes, including the leading space and the newline.
     pub length: usize,
@@ -65,24 +65,28 @@ pub(super) struct LastTime {
 }
 
 /// The size of each of the three compared parts.
-const PART: usize = 8;
+const PART_BYTES: usize = 8;
 
-impl LastTime {
+impl CachedTimestamp {
     /// Caches `text`, which includes the leading space and the newline. Returns `None` unless it is 8 to 24
     /// bytes long.
     #[inline]
     pub fn new(text: &[u8], timestamp: i64) -> Option<Self> {
         let length = text.len();
-        (PART..=3 * PART).contains(&length).then(|| Self { parts: parts(text), length, timestamp })
+        (PART_BYTES..=3 * PART_BYTES).contains(&length).then(|| Self {
+            parts: parts(text),
+            length,
+            timestamp,
+        })
     }
 
     /// Returns true if the cached text occurs at `at`.
     #[inline(always)]
-    pub fn is_at(&self, body: &[u8], at: usize) -> bool {
+    pub fn matches_at(&self, body: &[u8], at: usize) -> bool {
         let Some(text) = body.get(at..at + self.length) else { return false };
-        let (here, last) = (parts(text), &self.parts);
+        let (window, last) = (parts(text), &self.parts);
         // Compare as integers, because an array comparison would go through memory.
-        (here[0] ^ last[0]) | (here[1] ^ last[1]) | (here[2] ^ last[2]) == 0
+        (window[0] ^ last[0]) | (window[1] ^ last[1]) | (window[2] ^ last[2]) == 0
     }
 }
 
@@ -90,9 +94,9 @@ impl LastTime {
 #[inline(always)]
 fn parts(text: &[u8]) -> [u64; 3] {
     let part = |at: usize| {
-        u64::from_le_bytes(text[at..at + PART].try_into().expect("BUG: slice is not 8 bytes long"))
+        u64::from_le_bytes(text[at..at + PART_BYTES].try_into().expect("BUG: slice is not 8 bytes long"))
     };
-    let last = text.len() - PART;
+    let last = text.len() - PART_BYTES;
     [part(0), part(last / 2), part(last)]
 }
 
@@ -103,35 +107,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_known_by_all_of_its_bytes() {
+    fn expected_text_compares_every_byte() {
         for name in ["abc=", "a_name_of_more_than_thirty_two_bytes="] {
             let text = ExpectedText::new(name.as_bytes());
             let body = format!("{name}1,more text after it, and still more");
-            assert!(text.is_at(body.as_bytes(), 0));
+            assert!(text.matches_at(body.as_bytes(), 0));
             for at in 0..name.len() {
                 let mut other = body.clone().into_bytes();
                 other[at] ^= 1;
-                assert!(!text.is_at(&other, 0), "{}", String::from_utf8_lossy(&other));
+                assert!(!text.matches_at(&other, 0), "{}", String::from_utf8_lossy(&other));
             }
-            assert!(!text.is_at(name.as_bytes(), 1));
+            assert!(!text.matches_at(name.as_bytes(), 1));
         }
     }
 
     proptest! {
         #[test]
-        fn a_time_is_known_by_all_of_its_bytes(
+        fn cached_timestamp_compares_every_byte(
             digits in "[0-9]{1,30}", at: prop::sample::Index, other in b'0'..=b'9',
         ) {
             let mut text = format!("{digits}\n").into_bytes();
-            let last = LastTime::new(&text, 7);
+            let last = CachedTimestamp::new(&text, 7);
             prop_assert_eq!(last.is_some(), (8..=24).contains(&text.len()));
             let Some(last) = last else { return Ok(()) };
-            prop_assert!(last.is_at(&text, 0));
-            prop_assert!(!last.is_at(&text, 1));
+            prop_assert!(last.matches_at(&text, 0));
+            prop_assert!(!last.matches_at(&text, 1));
             let at = at.index(digits.len());
             let is_same = text[at] == other;
             text[at] = other;
-            prop_assert_eq!(last.is_at(&text, 0), is_same);
+            prop_assert_eq!(last.matches_at(&text, 0), is_same);
         }
     }
 }

@@ -12,16 +12,16 @@ pub struct KeyReader {
 
 impl KeyReader {
     /// Returns the canonical form of a key, or `None` if it is not a valid line protocol key.
-    pub fn canonical(&mut self, sent: &[u8]) -> Option<&[u8]> {
+    pub fn canonical(&mut self, raw: &[u8]) -> Option<&[u8]> {
         self.text.clear();
-        self.text.extend_from_slice(sent);
+        self.text.extend_from_slice(raw);
         // In a line, a space terminates the key.
         self.text.push(b' ');
-        if read_key(&self.text, &mut self.line).ok()? != sent.len() {
+        if read_key(&self.text, &mut self.line).ok()? != raw.len() {
             return None;
         }
         if self.line.key_is_canonical(&self.text) {
-            return Some(&self.text[..sent.len()]);
+            return Some(&self.text[..raw.len()]);
         }
         self.key.clear();
         self.line.put_key(&self.text, &mut self.key);
@@ -34,11 +34,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_as_in_a_line() {
+    fn standalone_key_parses_as_it_does_in_a_line() {
         let mut reader = KeyReader::default();
-        let mut check = |sent: &str, want: Option<&str>| {
-            let key = reader.canonical(sent.as_bytes());
-            assert_eq!(key.map(String::from_utf8_lossy), want.map(Into::into), "{sent}");
+        let mut check = |raw: &str, want: Option<&str>| {
+            let key = reader.canonical(raw.as_bytes());
+            assert_eq!(key.map(String::from_utf8_lossy), want.map(Into::into), "{raw}");
         };
         check("m,a=1,b=2", Some("m,a=1,b=2"));
         check(r"my\ m\,,a=x\ y", Some(r"my\ m\,,a=x\ y"));

@@ -4,12 +4,12 @@
 //! samples spans about as many series as the cache in `tables` holds, so a repeat within it predicts a cache
 //! hit.
 
-use super::tables::KNOWN_PART_MIN;
+use super::tables::MISSES_PER_HIT_MAX;
 
 /// One in this many series is sampled.
-const SAMPLED: u64 = 256;
+const SAMPLE_ONE_IN: u64 = 256;
 /// The number of sampled series retained. They represent about 16,000 series.
-const KEPT: usize = 64;
+const WINDOW_LEN: usize = 64;
 /// The number of samples needed for a decision.
 const SAMPLES_MIN: u32 = 32;
 /// If this many lines yield too few samples, the input must consist of a few series that repeat.
@@ -17,28 +17,28 @@ const LINES_MAX: u32 = 16_384;
 
 /// Samples series hashes to detect reuse.
 #[derive(Debug)]
-pub(super) struct Recurrence {
+pub(super) struct ReuseSampler {
     /// A ring buffer of sampled hashes. The oldest is at `at`.
-    recent: [u64; KEPT],
+    recent: [u64; WINDOW_LEN],
     at: usize,
     lines: u32,
     sampled: u32,
-    again: u32,
+    repeats: u32,
 }
 
-impl Default for Recurrence {
+impl Default for ReuseSampler {
     fn default() -> Self {
-        Self { recent: [0; KEPT], at: 0, lines: 0, sampled: 0, again: 0 }
+        Self { recent: [0; WINDOW_LEN], at: 0, lines: 0, sampled: 0, repeats: 0 }
     }
 }
 
-impl Recurrence {
+impl ReuseSampler {
     /// Records a line, given its series hash.
     #[inline]
-    pub fn note(&mut self, hash: u64) {
+    pub fn record(&mut self, hash: u64) {
         self.lines += 1;
         // Avoid the low bits, which select the shard, because a body may contain series of only one shard.
-        if (hash >> 32).is_multiple_of(SAMPLED) {
+        if (hash >> 32).is_multiple_of(SAMPLE_ONE_IN) {
             self.sample(hash);
         }
     }
@@ -47,24 +47,24 @@ impl Recurrence {
     fn sample(&mut self, hash: u64) {
         self.sampled += 1;
         if self.recent.contains(&hash) {
-            self.again += 1;
+            self.repeats += 1;
         } else {
             self.recent[self.at] = hash;
-            self.at = (self.at + 1) % KEPT;
+            self.at = (self.at + 1) % WINDOW_LEN;
         }
     }
 
     /// Returns true if enough series repeat. Resets the counts whenever there were enough samples to decide.
-    pub fn is_found(&mut self) -> bool {
-        let is_found = if self.sampled < SAMPLES_MIN {
+    pub fn detect_reuse(&mut self) -> bool {
+        let is_reused = if self.sampled < SAMPLES_MIN {
             self.lines >= LINES_MAX
         } else {
-            self.again >= self.sampled / KNOWN_PART_MIN
+            self.repeats >= self.sampled / MISSES_PER_HIT_MAX
         };
         if self.sampled >= SAMPLES_MIN {
-            (self.lines, self.sampled, self.again) = (0, 0, 0);
+            (self.lines, self.sampled, self.repeats) = (0, 0, 0);
         }
-        is_found
+        is_reused
     }
 }
 
@@ -74,45 +74,45 @@ mod tests {
 
     use super::*;
 
-    fn note(recurrence: &mut Recurrence, series: std::ops::Range<u32>) {
-        series.for_each(|series| recurrence.note(series_key::hash(&series.to_le_bytes())));
+    fn record(sampler: &mut ReuseSampler, series: std::ops::Range<u32>) {
+        series.for_each(|series| sampler.record(series_key::hash(&series.to_le_bytes())));
     }
 
     #[test]
-    fn series_that_never_come_again_are_not_found() {
-        let mut recurrence = Recurrence::default();
+    fn unique_series_show_no_reuse() {
+        let mut sampler = ReuseSampler::default();
         for body in 0..200 {
-            note(&mut recurrence, 5_000 * body..5_000 * (body + 1));
-            assert!(!recurrence.is_found(), "{body}");
+            record(&mut sampler, 5_000 * body..5_000 * (body + 1));
+            assert!(!sampler.detect_reuse(), "{body}");
         }
     }
 
     #[test]
-    fn series_that_come_again_with_the_next_bodies_are_found() {
-        let mut recurrence = Recurrence::default();
-        note(&mut recurrence, 100_000..200_000);
-        assert!(!recurrence.is_found());
+    fn series_repeated_in_later_bodies_show_reuse() {
+        let mut sampler = ReuseSampler::default();
+        record(&mut sampler, 100_000..200_000);
+        assert!(!sampler.detect_reuse());
         let bodies = (0..10).take_while(|_| {
-            note(&mut recurrence, 0..5_000);
-            !recurrence.is_found()
+            record(&mut sampler, 0..5_000);
+            !sampler.detect_reuse()
         });
         assert!(bodies.count() < 6);
     }
 
     #[test]
-    fn series_that_come_again_after_more_than_are_remembered_are_not_found() {
-        let mut recurrence = Recurrence::default();
+    fn repeats_beyond_the_window_show_no_reuse() {
+        let mut sampler = ReuseSampler::default();
         for _ in 0..10 {
-            note(&mut recurrence, 0..100_000);
-            assert!(!recurrence.is_found());
+            record(&mut sampler, 0..100_000);
+            assert!(!sampler.detect_reuse());
         }
     }
 
     #[test]
-    fn a_handful_of_series_is_found_though_none_is_sampled() {
-        let mut recurrence = Recurrence::default();
+    fn few_unsampled_series_show_reuse() {
+        let mut sampler = ReuseSampler::default();
         let lines = (0..u64::from(LINES_MAX)).map(|line| (line % 3) << 50 | 1 << 32);
-        lines.for_each(|hash| recurrence.note(hash));
-        assert!(recurrence.is_found());
+        lines.for_each(|hash| sampler.record(hash));
+        assert!(sampler.detect_reuse());
     }
 }

@@ -8,7 +8,7 @@
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::reuse_sampler::Recurrence;
+use super::reuse_sampler::ReuseSampler;
 
 /// A distinct combination of a measurement and an ordered list of field names and types.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct Shape {
     /// Type and unescaped name of each field.
     pub fields: Vec<(FieldType, Vec<u8>)>,
     /// The fast path's matcher, or `None` if the fast path cannot match this shape.
-    pub(super) pattern: Option<super::fast::Pattern>,
+    pub(super) pattern: Option<super::fast::ShapePattern>,
 }
 
 impl Shape {
@@ -33,8 +33,8 @@ impl Shape {
     }
 
     /// Builds a shape from a signature, without a fast path pattern.
-    pub(super) fn unread(measurement: &[u8], measurement_id: u32, signature: &[u8]) -> Self {
-        let (measurement, fields) = (measurement.to_vec(), fields_of_signature(signature));
+    pub(super) fn from_signature(measurement: &[u8], measurement_id: u32, signature: &[u8]) -> Self {
+        let (measurement, fields) = (measurement.to_vec(), decode_signature_fields(signature));
         Self { id: 0, measurement, measurement_id, signature: Vec::new(), fields, pattern: None }
     }
 }
@@ -48,12 +48,12 @@ struct Span {
 
 /// A series key exactly as a client sent it.
 #[derive(Debug, Clone, Copy)]
-struct Spelling {
+struct RawKey {
     hash: u64,
     raw: Span,
     series: u32,
     /// See [`ParseCache::is_predictable`].
-    may_be_guessed: bool,
+    is_predictable: bool,
 }
 
 /// A cached series.
@@ -67,7 +67,7 @@ pub(super) struct Series {
 
 /// The prediction for a raw key, based on the last time it was seen.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Habit {
+pub(super) struct Prediction {
     /// The ID of the raw key on the following line, plus 1, or 0 if unknown.
     pub next: u32,
     /// The ID of its last shape, plus 1, or 0 if unknown.
@@ -76,9 +76,9 @@ pub(super) struct Habit {
 
 /// Interns raw keys, series, measurements and shapes.
 #[derive(Debug, Default)]
-pub(super) struct Tables {
-    spellings: Vec<Spelling>,
-    pub habits: Vec<Habit>,
+pub(super) struct ParseCache {
+    raw_keys: Vec<RawKey>,
+    pub predictions: Vec<Prediction>,
     by_raw: HashTable<u32>,
     series: Vec<Series>,
     arena: Vec<u8>,
@@ -87,41 +87,41 @@ pub(super) struct Tables {
     shapes: Vec<Shape>,
     by_shape: HashTable<u32>,
     /// Key lookup hits and misses since the cache last outgrew its size limit.
-    known: u32,
-    new: u32,
+    hits: u32,
+    misses: u32,
     /// Set while series are uncached, to detect when they start to repeat.
-    passing: Option<Recurrence>,
+    reuse_sampler: Option<ReuseSampler>,
     /// The latest new key that is not valid UTF-8, for logging.
-    pub not_utf8: Option<String>,
+    pub non_utf8_key: Option<String>,
 }
 
 /// The cache is cleared at the start of a body if it exceeds this size. That fits a few tens of thousands of
 /// series, and bounds memory use for clients that never repeat a series.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const CACHE_BYTES_MAX: usize = 4 << 20;
 /// Series caching is disabled if the cache fills up with more than this many misses per hit.
-pub(super) const KNOWN_PART_MIN: u32 = 4;
+pub(super) const MISSES_PER_HIT_MAX: u32 = 4;
 /// The cache is also cleared if it holds more shapes than this.
-const KEPT_SHAPES_MAX: usize = 1_024;
+const CACHED_SHAPES_MAX: usize = 1_024;
 
-impl Tables {
+impl ParseCache {
     /// Prepares for a new body. If this clears the cache, IDs restart at 0.
     pub fn begin_body(&mut self) {
         let bytes = self.bytes();
-        if self.passing.as_mut().is_some_and(Recurrence::is_found) {
-            self.passing = None;
+        if self.reuse_sampler.as_mut().is_some_and(ReuseSampler::detect_reuse) {
+            self.reuse_sampler = None;
         }
-        if bytes > KEPT_BYTES_MAX {
-            if self.known < self.new / KNOWN_PART_MIN {
-                self.let_series_pass();
+        if bytes > CACHE_BYTES_MAX {
+            if self.hits < self.misses / MISSES_PER_HIT_MAX {
+                self.disable_series_cache();
             }
-            (self.known, self.new) = (0, 0);
+            (self.hits, self.misses) = (0, 0);
         }
-        if bytes > 4 * KEPT_BYTES_MAX {
+        if bytes > 4 * CACHE_BYTES_MAX {
             // Release the memory that an unusually large body allocated.
-            *self = Self { passing: self.passing.take(), ..Self::default() };
-        } else if bytes > KEPT_BYTES_MAX || self.shapes.len() > KEPT_SHAPES_MAX {
-            self.spellings.clear();
-            self.habits.clear();
+            *self = Self { reuse_sampler: self.reuse_sampler.take(), ..Self::default() };
+        } else if bytes > CACHE_BYTES_MAX || self.shapes.len() > CACHED_SHAPES_MAX {
+            self.raw_keys.clear();
+            self.predictions.clear();
             self.by_raw.clear();
             self.series.clear();
             self.arena.clear();
@@ -133,38 +133,38 @@ impl Tables {
     }
 
     /// Stops caching series until enough of them repeat.
-    pub fn let_series_pass(&mut self) {
-        self.passing = Some(Recurrence::default());
+    pub fn disable_series_cache(&mut self) {
+        self.reuse_sampler = Some(ReuseSampler::default());
     }
 
     /// Returns true while series are not being cached.
     #[inline]
-    pub fn are_passing(&self) -> bool {
-        self.passing.is_some()
+    pub fn is_series_cache_disabled(&self) -> bool {
+        self.reuse_sampler.is_some()
     }
 
     /// Records a line of an uncached series, given its placement hash.
     #[inline]
-    pub fn note_passed(&mut self, hash: u64) {
-        if let Some(recurrence) = &mut self.passing {
-            recurrence.note(hash);
+    pub fn record_uncached(&mut self, hash: u64) {
+        if let Some(sampler) = &mut self.reuse_sampler {
+            sampler.record(hash);
         }
     }
 
     #[inline]
-    pub fn note_known(&mut self) {
-        self.known = self.known.wrapping_add(1);
+    pub fn record_hit(&mut self) {
+        self.hits = self.hits.wrapping_add(1);
     }
 
     #[inline]
-    pub fn note_new(&mut self) {
-        self.new = self.new.wrapping_add(1);
+    pub fn record_miss(&mut self) {
+        self.misses = self.misses.wrapping_add(1);
     }
 
     /// Returns the approximate memory usage, excluding shapes.
     fn bytes(&self) -> usize {
         self.arena.len()
-            + self.spellings.len() * (size_of::<Spelling>() + size_of::<Habit>() + size_of::<Series>() + 8)
+            + self.raw_keys.len() * (size_of::<RawKey>() + size_of::<Prediction>() + size_of::<Series>() + 8)
             + self.measurements.iter().map(|name| name.len() + 32).sum::<usize>()
     }
 
@@ -181,20 +181,20 @@ impl Tables {
 
     /// Returns the bytes of a raw key.
     #[inline]
-    pub fn raw(&self, spelling: u32) -> &[u8] {
-        self.span(self.spellings[spelling as usize].raw)
+    pub fn raw(&self, raw_key_id: u32) -> &[u8] {
+        self.span(self.raw_keys[raw_key_id as usize].raw)
     }
 
     /// Returns true if any line that starts with this raw key and a space has exactly this key. That does not
     /// hold for keys with consecutive backslashes, which the line and key scanners interpret differently.
     #[inline]
-    pub fn may_be_guessed(&self, spelling: u32) -> bool {
-        self.spellings[spelling as usize].may_be_guessed
+    pub fn is_predictable(&self, raw_key_id: u32) -> bool {
+        self.raw_keys[raw_key_id as usize].is_predictable
     }
 
     #[inline]
-    pub fn series_of(&self, spelling: u32) -> u32 {
-        self.spellings[spelling as usize].series
+    pub fn series_id(&self, raw_key_id: u32) -> u32 {
+        self.raw_keys[raw_key_id as usize].series
     }
 
     #[inline]
@@ -218,8 +218,8 @@ impl Tables {
     pub fn find(&self, hash: u64, raw: &[u8]) -> Option<u32> {
         self.by_raw
             .find(hash, |&at| {
-                let spelling = &self.spellings[at as usize];
-                spelling.hash == hash && self.span(spelling.raw) == raw
+                let entry = &self.raw_keys[at as usize];
+                entry.hash == hash && self.span(entry.raw) == raw
             })
             .copied()
     }
@@ -229,35 +229,35 @@ impl Tables {
         let span = self.store(raw);
         let measurement_id = self.measurement_id(measurement);
         self.series.push(Series { hash, key: span, measurement_id });
-        self.add_spelling(hash, span, self.series.len() as u32 - 1)
+        self.add_raw_key(hash, span, self.series.len() as u32 - 1)
     }
 
     /// Adds `raw` as an alias for the canonical key `key`, adding the series if it is new. Returns the raw
     /// key ID.
-    pub fn add_other(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
+    pub fn add_alias(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
         let key_hash = series_key::hash(key);
         let series = match self.find(key_hash, key) {
-            Some(spelling) => self.series_of(spelling),
+            Some(raw_key_id) => self.series_id(raw_key_id),
             None => {
-                let spelling = self.add_canonical(key, key_hash, measurement);
-                self.series_of(spelling)
+                let raw_key_id = self.add_canonical(key, key_hash, measurement);
+                self.series_id(raw_key_id)
             }
         };
         let span = self.store(raw);
-        self.add_spelling(hash, span, series)
+        self.add_raw_key(hash, span, series)
     }
 
-    fn add_spelling(&mut self, hash: u64, raw: Span, series: u32) -> u32 {
-        let at = self.spellings.len() as u32;
+    fn add_raw_key(&mut self, hash: u64, raw: Span, series: u32) -> u32 {
+        let at = self.raw_keys.len() as u32;
         let key = self.span(raw);
-        let may_be_guessed = may_be_guessed(key);
+        let is_predictable = has_no_double_backslash(key);
         if !key.is_ascii() && std::str::from_utf8(key).is_err() {
-            self.not_utf8 = Some(String::from_utf8_lossy(key).into_owned());
+            self.non_utf8_key = Some(String::from_utf8_lossy(key).into_owned());
         }
-        self.spellings.push(Spelling { hash, raw, series, may_be_guessed });
-        self.habits.push(Habit::default());
-        let spellings = &self.spellings;
-        self.by_raw.insert_unique(hash, at, |&at| spellings[at as usize].hash);
+        self.raw_keys.push(RawKey { hash, raw, series, is_predictable });
+        self.predictions.push(Prediction::default());
+        let raw_keys = &self.raw_keys;
+        self.by_raw.insert_unique(hash, at, |&at| raw_keys[at as usize].hash);
         at
     }
 
@@ -285,7 +285,7 @@ impl Tables {
     }
 
     /// Returns the ID of the shape with this signature. If it is new, calls `make` and assigns the ID.
-    pub fn shape_with(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
+    pub fn intern_shape(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
         if let Some(at) = self.find_shape(signature) {
             return at;
         }
@@ -298,7 +298,7 @@ impl Tables {
     }
 }
 
-fn may_be_guessed(raw: &[u8]) -> bool {
+fn has_no_double_backslash(raw: &[u8]) -> bool {
     let mut backslashes = memchr::memchr_iter(b'\\', raw);
     backslashes.all(|at| raw.get(at + 1) != Some(&b'\\'))
 }
@@ -316,7 +316,7 @@ pub(super) fn extend_signature(out: &mut Vec<u8>, field_type: FieldType, name: &
 }
 
 /// Decodes the field types and names from a signature.
-fn fields_of_signature(mut signature: &[u8]) -> Vec<(FieldType, Vec<u8>)> {
+fn decode_signature_fields(mut signature: &[u8]) -> Vec<(FieldType, Vec<u8>)> {
     let mut fields = Vec::new();
     signature = &signature[size_of::<u32>()..];
     while let [field_type, rest @ ..] = signature {

@@ -12,7 +12,7 @@ use super::*;
 const NOW: i64 = 1_600_000_000_123_456_789;
 
 #[derive(Debug, Clone, PartialEq)]
-struct Seen {
+struct OwnedPoint {
     key: Vec<u8>,
     measurement: Vec<u8>,
     fields: BTreeMap<Vec<u8>, Value>,
@@ -22,8 +22,8 @@ struct Seen {
 
 #[derive(Default)]
 struct Collector {
-    points: Vec<Seen>,
-    refusals: Vec<String>,
+    points: Vec<OwnedPoint>,
+    rejections: Vec<String>,
 }
 
 impl Sink for Collector {
@@ -35,7 +35,7 @@ impl Sink for Collector {
             .iter()
             .map(|(field_type, name)| (name.clone(), take_value(&mut values, *field_type).expect("value")))
             .collect();
-        self.points.push(Seen {
+        self.points.push(OwnedPoint {
             key: point.key.to_vec(),
             measurement: point.shape.measurement.clone(),
             fields,
@@ -45,8 +45,8 @@ impl Sink for Collector {
         Flow::Continue
     }
 
-    fn refuse(&mut self, _line: u32, reason: &Refusal<'_>) {
-        self.refusals.push(reason.to_string());
+    fn reject(&mut self, _line: u32, reason: &Rejection<'_>) {
+        self.rejections.push(reason.to_string());
     }
 }
 
@@ -73,10 +73,10 @@ fn parse(body: &str) -> (Collector, Option<String>) {
 /// The inputs come from InfluxDB's own parser tests.
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
-fn recorded_inputs_give_the_recorded_points_and_errors() {
-    let folder = std::env::var("TIDEMARK_CONFORMANCE")
+fn recorded_inputs_match_influxdb() {
+    let dir = std::env::var("TIDEMARK_CONFORMANCE")
         .expect("TIDEMARK_CONFORMANCE must be set to the data directory");
-    let text = std::fs::read_to_string(format!("{folder}/line_protocol.json")).expect("line_protocol.json");
+    let text = std::fs::read_to_string(format!("{dir}/line_protocol.json")).expect("line_protocol.json");
     let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
     assert!(cases.len() > 100);
     for case in &cases {
@@ -85,51 +85,55 @@ fn recorded_inputs_give_the_recorded_points_and_errors() {
         let precision = case.get("precision").and_then(|p| p.as_str()).unwrap_or_default();
         let (sink, errors) = parse_with(input, options(precision));
         assert_eq!(errors.as_deref(), case["error"].as_str(), "{id}");
-        let wanted = case["points"].as_array().expect("points");
-        assert_eq!(sink.points.len(), wanted.len(), "{id}: points");
-        for (seen, want) in sink.points.iter().zip(wanted) {
-            check_recorded(id, precision, seen, want);
+        let expected = case["points"].as_array().expect("points");
+        assert_eq!(sink.points.len(), expected.len(), "{id}: points");
+        for (actual, want) in sink.points.iter().zip(expected) {
+            check_recorded(id, precision, actual, want);
         }
     }
 }
 
-fn check_recorded(id: &str, precision: &str, seen: &Seen, want: &serde_json::Value) {
+fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, want: &serde_json::Value) {
     let text = |value: &serde_json::Value| value.as_str().expect("text").as_bytes().to_vec();
-    assert_eq!(seen.measurement, text(&want["measurement"]), "{id}: measurement");
+    assert_eq!(actual.measurement, text(&want["measurement"]), "{id}: measurement");
     let tags: BTreeMap<_, _> =
-        series_key::tags(&seen.key).map(|(key, value)| (key.into_owned(), value.into_owned())).collect();
-    let wanted_tags: BTreeMap<_, _> = want["tags"]
+        series_key::tags(&actual.key).map(|(key, value)| (key.into_owned(), value.into_owned())).collect();
+    let expected_tags: BTreeMap<_, _> = want["tags"]
         .as_object()
         .expect("tags")
         .iter()
         .map(|(key, value)| (key.as_bytes().to_vec(), text(value)))
         .collect();
-    assert_eq!(tags, wanted_tags, "{id}: tags");
-    let wanted_fields = want["fields"].as_object().expect("fields");
-    assert_eq!(seen.fields.len(), wanted_fields.len(), "{id}: fields");
-    for (name, wanted) in wanted_fields {
-        let value = &seen.fields[name.as_bytes()];
-        let wanted_text = wanted["value"].as_str().expect("value");
-        assert_eq!(value.field_type().name(), wanted["type"].as_str().expect("type"), "{id}: type of {name}");
+    assert_eq!(tags, expected_tags, "{id}: tags");
+    let expected_fields = want["fields"].as_object().expect("fields");
+    assert_eq!(actual.fields.len(), expected_fields.len(), "{id}: fields");
+    for (name, expected) in expected_fields {
+        let value = &actual.fields[name.as_bytes()];
+        let expected_text = expected["value"].as_str().expect("value");
+        assert_eq!(
+            value.field_type().name(),
+            expected["type"].as_str().expect("type"),
+            "{id}: type of {name}"
+        );
         let is_equal = match value {
-            Value::Float(value) => wanted_text.parse::<f64>().is_ok_and(|wanted| wanted == *value),
-            Value::Integer(value) => wanted_text == value.to_string(),
-            Value::Unsigned(value) => wanted_text == value.to_string(),
-            Value::Boolean(value) => wanted_text == value.to_string(),
-            Value::String(value) => wanted_text.as_bytes() == value,
+            Value::Float(value) => expected_text.parse::<f64>().is_ok_and(|expected| expected == *value),
+            Value::Integer(value) => expected_text == value.to_string(),
+            Value::Unsigned(value) => expected_text == value.to_string(),
+            Value::Boolean(value) => expected_text == value.to_string(),
+            Value::String(value) => expected_text.as_bytes() == value,
         };
-        assert!(is_equal, "{id}: {name} is {value:?}, not {wanted_text}");
+        assert!(is_equal, "{id}: {name} is {value:?}, not {expected_text}");
     }
     let default = Precision::from_token(precision).expect("precision").truncate(NOW);
-    assert_eq!(seen.timestamp, want["time"].as_i64().unwrap_or(default), "{id}: time");
+    assert_eq!(actual.timestamp, want["time"].as_i64().unwrap_or(default), "{id}: time");
     // The canonical text (sorted tags, nanosecond timestamp) must parse to the same point.
     let canonical = text(&want["canonical"]);
-    let (again, errors) = parse_with(&canonical, options(""));
+    let (reparsed, errors) = parse_with(&canonical, options(""));
     assert_eq!(errors, None, "{id}: canonical");
-    assert_eq!(again.points[0].key, seen.key, "{id}: canonical key");
-    assert_eq!(again.points[0].fields, seen.fields, "{id}: canonical fields");
+    assert_eq!(reparsed.points[0].key, actual.key, "{id}: canonical key");
+    assert_eq!(reparsed.points[0].fields, actual.fields, "{id}: canonical fields");
     if !canonical.contains(&b'\\') {
-        assert!(canonical.starts_with(&seen.key), "{id}: canonical key");
+        assert!(canonical.starts_with(&actual.key), "{id}: canonical key");
     }
 }
 
@@ -141,7 +145,7 @@ fn check_error(line: &str, reason: &str) {
 
 /// Clients match on these messages.
 #[test]
-fn errors_are_worded_as_clients_know_them() {
+fn error_messages_match_influxdb() {
     check_error(",t=1 v=1", "missing measurement");
     check_error("m", "missing fields");
     check_error("m,t=1", "missing fields");
@@ -187,7 +191,7 @@ fn errors_are_worded_as_clients_know_them() {
 }
 
 #[test]
-fn a_key_longer_than_the_limit_is_refused_with_its_size() {
+fn overlong_key_is_rejected_with_its_size() {
     let tag = "x".repeat(65_530);
     let (_, errors) = parse(&format!("m,t={tag} v=1"));
     let errors = errors.expect("an error");
@@ -202,12 +206,12 @@ fn a_key_longer_than_the_limit_is_refused_with_its_size() {
 }
 
 #[test]
-fn unsigned_numbers_are_read_where_they_are_switched_on() {
-    let on = Options { unsigned: true, ..options("") };
-    let (sink, errors) = parse_with(b"m v=18446744073709551615u,w=0u", on);
+fn unsigned_integers_parse_when_enabled() {
+    let enabled = Options { unsigned: true, ..options("") };
+    let (sink, errors) = parse_with(b"m v=18446744073709551615u,w=0u", enabled);
     assert_eq!(errors, None);
     assert_eq!(sink.points[0].fields[b"v".as_slice()], Value::Unsigned(u64::MAX));
-    let (_, errors) = parse_with(b"m v=18446744073709551616u", on);
+    let (_, errors) = parse_with(b"m v=18446744073709551616u", enabled);
     assert_eq!(
         errors.as_deref(),
         Some(
@@ -216,12 +220,15 @@ fn unsigned_numbers_are_read_where_they_are_switched_on() {
         )
     );
     for bad in ["m v=-1u", "m v=1.0u", "m v=1u1", "m v=1e1u"] {
-        assert!(parse_with(bad.as_bytes(), on).1.expect("an error").ends_with("invalid number"), "{bad}");
+        assert!(
+            parse_with(bad.as_bytes(), enabled).1.expect("an error").ends_with("invalid number"),
+            "{bad}"
+        );
     }
 }
 
 #[test]
-fn good_lines_of_a_bad_body_are_kept() {
+fn valid_lines_are_accepted_despite_invalid_ones() {
     let (sink, errors) = parse("m v=1 1\nm v=\nm v=2 2\nbad\n");
     assert_eq!(sink.points.len(), 2);
     assert_eq!(
@@ -231,17 +238,17 @@ fn good_lines_of_a_bad_body_are_kept() {
 }
 
 #[test]
-fn blank_lines_comments_and_carriage_returns_are_passed_over() {
+fn blank_lines_comments_and_carriage_returns_are_skipped() {
     let (sink, errors) = parse("\n \t\n# m v=1\n  # also\nm v=1 1\r\n  m v=2 2\n\nm v=3 \r\n");
     assert_eq!(errors, None);
     assert_eq!(sink.points.iter().map(|p| p.timestamp).collect::<Vec<_>>(), [1, 2, NOW]);
 }
 
 #[test]
-fn a_body_from_windows_is_that_of_any_other_system() {
+fn crlf_and_bom_do_not_change_the_points() {
     let clean = "power,meter=a watts=412i 1\n\ndoor state=\"open\"\nlog s=\"two\r\nlines\" 2\nm v=t 3";
-    let (wanted, _) = parse(clean);
-    assert_eq!(wanted.points[2].fields[b"s".as_slice()], Value::String(b"two\r\nlines".to_vec()));
+    let (expected, _) = parse(clean);
+    assert_eq!(expected.points[2].fields[b"s".as_slice()], Value::String(b"two\r\nlines".to_vec()));
     let windows = clean.replace("two\r\n", "two\n").replace('\n', "\r\n");
     for body in [
         format!("\u{feff}{clean}"),
@@ -251,18 +258,18 @@ fn a_body_from_windows_is_that_of_any_other_system() {
     ] {
         let (sink, errors) = parse(&body);
         assert_eq!(errors, None, "{body:?}");
-        let seen = |sink: &Collector| {
+        let summarize = |sink: &Collector| {
             let points = sink.points.iter();
             points
                 .map(|point| (point.key.clone(), point.timestamp, format!("{:?}", point.fields)))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(seen(&sink), seen(&wanted), "{body:?}");
+        assert_eq!(summarize(&sink), summarize(&expected), "{body:?}");
     }
 }
 
 #[test]
-fn a_byte_order_mark_is_skipped_at_the_start_of_any_line() {
+fn bom_is_skipped_at_the_start_of_any_line() {
     let body = "m v=1 1\n\u{feff}m v=2 2\n\u{feff}# note\n\u{feff}\n\u{feff}\u{feff} m,t=a v=3 3\n\
                 \u{feff}m v=4 4\nｍ v=5 5\nm s=\"a\n\u{feff}b\" 6\n\u{feff}";
     let (sink, errors) = parse(body);
@@ -274,20 +281,20 @@ fn a_byte_order_mark_is_skipped_at_the_start_of_any_line() {
 }
 
 #[test]
-fn a_name_in_an_old_code_page_is_kept_and_told() {
+fn non_utf8_key_is_accepted_and_reported() {
     let read = |body: &[u8]| {
         let mut parser = Parser::new(options(""), Scratch::default());
         parser.step(body, &mut Collector::default(), usize::MAX);
         let (errors, mut scratch) = parser.into_errors();
         assert_eq!(errors, None);
-        (scratch.take_key_not_utf8(), scratch.take_key_not_utf8())
+        (scratch.take_non_utf8_key(), scratch.take_non_utf8_key())
     };
     assert_eq!(read("m,t=Zürich v=1\n".as_bytes()), (None, None));
     assert_eq!(read(b"m,t=Z\xfcrich v=1\nm,t=b v=1\n"), (Some("m,t=Z\u{fffd}rich".to_owned()), None));
 }
 
 #[test]
-fn a_body_in_utf16_is_refused_in_one_sentence() {
+fn utf16_body_is_rejected_with_one_error() {
     for order in [u16::to_le_bytes, u16::to_be_bytes] {
         for text in ["m v=1 1\nm v=2 2\n", "\u{feff}m v=1 1\n"] {
             let body: Vec<u8> = text.encode_utf16().flat_map(order).collect();
@@ -301,7 +308,7 @@ fn a_body_in_utf16_is_refused_in_one_sentence() {
 }
 
 #[test]
-fn a_quoted_newline_and_an_escaped_one_do_not_end_a_line() {
+fn quoted_or_escaped_newline_does_not_end_a_line() {
     let (sink, errors) = parse("m s=\"a\nb\" 1\nm v=1 2");
     assert_eq!(errors, None);
     assert_eq!(sink.points[0].fields[b"s".as_slice()], Value::String(b"a\nb".to_vec()));
@@ -311,11 +318,11 @@ fn a_quoted_newline_and_an_escaped_one_do_not_end_a_line() {
 }
 
 #[test]
-fn a_tag_or_a_lone_field_called_time_makes_the_point_unwelcome() {
+fn time_tag_or_sole_time_field_is_rejected() {
     let (sink, errors) = parse("m,time=1 v=1\nm time=1\nm time=1,v=2 5\nm v=1,time=2i 6");
     assert_eq!(errors, None);
     assert_eq!(
-        sink.refusals,
+        sink.rejections,
         [
             "invalid tag key: input tag \"time\" on measurement \"m\" is invalid",
             "invalid field name: input field \"time\" on measurement \"m\" is invalid"
@@ -325,18 +332,18 @@ fn a_tag_or_a_lone_field_called_time_makes_the_point_unwelcome() {
 }
 
 #[test]
-fn of_equal_field_names_the_later_wins_whatever_its_type() {
-    for many in [0, 40] {
-        let filler: String = (0..many).map(|at| format!("f{at}=1,")).collect();
+fn last_duplicate_field_wins_regardless_of_type() {
+    for filler_count in [0, 40] {
+        let filler: String = (0..filler_count).map(|at| format!("f{at}=1,")).collect();
         let (sink, errors) = parse(&format!("m {filler}a=1,b=2,a=\"x\" 1"));
         assert_eq!(errors, None);
-        assert_eq!(sink.points[0].fields.len(), many + 2);
+        assert_eq!(sink.points[0].fields.len(), filler_count + 2);
         assert_eq!(sink.points[0].fields[b"a".as_slice()], Value::String(b"x".to_vec()));
     }
 }
 
 #[test]
-fn spellings_of_one_series_share_its_canonical_key() {
+fn equivalent_raw_keys_share_a_canonical_key() {
     let (sink, _) =
         parse("m,b=1,a=2 v=1\nm,a=2,b=1 v=1\nc\\=x,a=1 v=1\nc=x,a=1 v=1\nm,a==1 v=1\nm,a=\\=1 v=1");
     let keys: Vec<_> = sink.points.iter().map(|p| String::from_utf8_lossy(&p.key).into_owned()).collect();
@@ -344,7 +351,7 @@ fn spellings_of_one_series_share_its_canonical_key() {
 }
 
 #[test]
-fn a_line_of_very_many_fields_becomes_rows_of_one_time() {
+fn wide_line_is_split_into_rows() {
     let fields: Vec<_> = (0..ROW_FIELDS_MAX + 5).map(|at| format!("f{at}={at}i")).collect();
     let (sink, errors) = parse(&format!("m {} 9", fields.join(",")));
     assert_eq!(errors, None);
@@ -353,18 +360,18 @@ fn a_line_of_very_many_fields_becomes_rows_of_one_time() {
 }
 
 #[test]
-fn keys_that_are_not_text_are_dropped_where_that_is_asked_for() {
-    let on = Options { validate_keys: true, ..options("") };
-    let (sink, _) = parse_with(b"m,a=\x01 v=1\nm,a=\xff v=1\nm,a=\xc3\xa9 v=1", on);
+fn validate_keys_rejects_unprintable_keys() {
+    let enabled = Options { validate_keys: true, ..options("") };
+    let (sink, _) = parse_with(b"m,a=\x01 v=1\nm,a=\xff v=1\nm,a=\xc3\xa9 v=1", enabled);
     assert_eq!(sink.points.len(), 1);
-    assert_eq!(sink.refusals.len(), 2);
-    assert_eq!(sink.refusals[0], "key contains invalid unicode: \"m,a=\u{1}\"");
+    assert_eq!(sink.rejections.len(), 2);
+    assert_eq!(sink.rejections[0], "key contains invalid unicode: \"m,a=\u{1}\"");
     let (sink, _) = parse_with(b"m,a=\x01 v=1\nm,a=\xff v=1", options(""));
     assert_eq!(sink.points.len(), 2);
 }
 
 #[test]
-fn a_body_without_end_of_errors_keeps_its_answer_bounded() {
+fn error_text_size_is_bounded() {
     let body = "bad\n".repeat(200_000);
     let (_, errors) = parse(&body);
     assert!(errors.expect("errors").len() < 2 << 20);
@@ -372,9 +379,9 @@ fn a_body_without_end_of_errors_keeps_its_answer_bounded() {
 
 /// Each point must be delivered exactly once.
 #[test]
-fn a_line_the_sink_paused_at_is_offered_again() {
-    struct Stubborn(Vec<i64>, bool);
-    impl Sink for Stubborn {
+fn paused_line_is_offered_again() {
+    struct PausingSink(Vec<i64>, bool);
+    impl Sink for PausingSink {
         fn point(&mut self, point: &Point<'_>) -> Flow {
             self.1 = !self.1;
             if self.1 {
@@ -383,11 +390,11 @@ fn a_line_the_sink_paused_at_is_offered_again() {
             self.0.push(point.timestamp);
             Flow::Continue
         }
-        fn refuse(&mut self, _line: u32, _reason: &Refusal<'_>) {}
+        fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}
     }
     let body: String = (0..20).map(|at| format!("m,t=a value=1i,other=2 {at}\n")).collect();
     let mut parser = Parser::new(options(""), Scratch::default());
-    let mut sink = Stubborn(Vec::new(), false);
+    let mut sink = PausingSink(Vec::new(), false);
     let mut pauses = 0;
     loop {
         match parser.step(body.as_bytes(), &mut sink, usize::MAX) {
@@ -402,7 +409,7 @@ fn a_line_the_sink_paused_at_is_offered_again() {
 
 /// Generates bodies dense in special characters, to exercise interactions between the syntax rules.
 fn any_body() -> impl Strategy<Value = Vec<u8>> {
-    let piece = prop::sample::select(vec![
+    let fragment = prop::sample::select(vec![
         "m",
         "cpu,host=a",
         "cpu,host=b,region=x",
@@ -440,11 +447,11 @@ fn any_body() -> impl Strategy<Value = Vec<u8>> {
         "cpu,host=a usage=1i,idle=99i 1500000000000000000\n",
         "cpu,host=b usage=-12345678901i,idle=0i 1500000000000000001\n",
     ]);
-    prop::collection::vec(piece, 0..40).prop_map(|pieces| pieces.concat().into_bytes())
+    prop::collection::vec(fragment, 0..40).prop_map(|fragments| fragments.concat().into_bytes())
 }
 
 /// Generates bodies like those from monitoring agents, with repeated shapes and values of all lengths.
-fn ordinary_body() -> impl Strategy<Value = Vec<u8>> {
+fn typical_body() -> impl Strategy<Value = Vec<u8>> {
     let number = prop_oneof![
         any::<i64>().prop_map(|n| format!("{n}i")),
         (-200i64..200).prop_map(|n| format!("{n}i")),
@@ -475,26 +482,26 @@ fn ordinary_body() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn the_fast_path_and_the_plain_one_agree_on_odd_bodies(body in any_body()) {
+    fn fast_and_slow_paths_agree_on_unusual_bodies(body in any_body()) {
         fuzz(&body);
     }
 
     #[test]
-    fn the_fast_path_and_the_plain_one_agree_on_ordinary_bodies(body in ordinary_body()) {
+    fn fast_and_slow_paths_agree_on_typical_bodies(body in typical_body()) {
         fuzz(&body);
     }
 
     /// Corrupts a few bytes of a typical body.
     #[test]
-    fn the_fast_path_and_the_plain_one_agree_on_broken_bodies(
-        body in ordinary_body(),
-        breaks in prop::collection::vec(
+    fn fast_and_slow_paths_agree_on_corrupted_bodies(
+        body in typical_body(),
+        mutations in prop::collection::vec(
             (any::<prop::sample::Index>(), prop::sample::select(b" ,=\\\"\n\r\t\0i.-e9tu#m".to_vec())),
             1..6,
         ),
     ) {
         let mut body = body.repeat(2);
-        for (at, byte) in &breaks {
+        for (at, byte) in &mutations {
             let at = at.index(body.len());
             body[at] = *byte;
         }
@@ -502,12 +509,12 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_at_all_are_read_without_a_panic(body in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_do_not_panic(body in prop::collection::vec(any::<u8>(), 0..300)) {
         fuzz(&body);
     }
 
     #[test]
-    fn formatted_points_read_back(
+    fn formatted_points_round_trip(
         measurement in "[a-z,= ]{1,8}", key in "[a-z,= ]{1,6}", tag in "[a-z,= ]{1,6}",
         field in "[a-z,= ]{1,6}", float in any::<f64>(), integer: i64, boolean: bool, text in ".{0,12}",
         timestamp in TIME_MIN..=TIME_MAX,
@@ -527,17 +534,17 @@ proptest! {
         // Leading spaces in names must be escaped, or the parser would skip them.
         let (sink, errors) = parse_with(&line, options(""));
         prop_assert_eq!(errors, None);
-        let seen = &sink.points[0];
-        prop_assert_eq!(&seen.key, &series.0);
-        prop_assert_eq!(seen.timestamp, timestamp);
+        let actual = &sink.points[0];
+        prop_assert_eq!(&actual.key, &series.0);
+        prop_assert_eq!(actual.timestamp, timestamp);
         for (name, value) in &values {
-            prop_assert_eq!(&seen.fields[*name], value);
+            prop_assert_eq!(&actual.fields[*name], value);
         }
     }
 
     /// The `influxdb_line_protocol` crate is stricter, so only bodies that it accepts are compared.
     #[test]
-    fn a_second_opinion_agrees_on_plain_lines(body in ordinary_body()) {
+    fn independent_parser_agrees_on_unescaped_lines(body in typical_body()) {
         let text = String::from_utf8(body.clone()).expect("text");
         let theirs: Result<Vec<_>, _> = influxdb_line_protocol::parse_lines(&text).collect();
         let Ok(theirs) = theirs else { return Ok(()) };
@@ -552,14 +559,14 @@ proptest! {
             prop_assert_eq!(theirs.field_set.len(), ours.fields.len());
             for (name, value) in &theirs.field_set {
                 use influxdb_line_protocol::FieldValue;
-                let wanted = match value {
+                let expected = match value {
                     FieldValue::I64(value) => Value::Integer(*value),
                     FieldValue::U64(value) => Value::Unsigned(*value),
                     FieldValue::F64(value) => Value::Float(*value),
                     FieldValue::String(value) => Value::String(value.as_str().as_bytes().to_vec()),
                     FieldValue::Boolean(value) => Value::Boolean(*value),
                 };
-                prop_assert_eq!(&ours.fields[name.as_str().as_bytes()], &wanted);
+                prop_assert_eq!(&ours.fields[name.as_str().as_bytes()], &expected);
             }
         }
     }
@@ -567,12 +574,12 @@ proptest! {
 
 /// The tests that compare the two paths are meaningful only if the fast path is actually used.
 #[test]
-fn ordinary_lines_take_the_fast_path() {
-    let check = |line: &dyn Fn(usize) -> String, plain_lines: u64| {
+fn typical_lines_take_the_fast_path() {
+    let check = |line: &dyn Fn(usize) -> String, slow_lines_max: u64| {
         let body: String = (0..1_000).map(line).collect();
         let mut parser = Parser::new(options(""), Scratch::default());
         assert_eq!(parser.step(body.as_bytes(), &mut Collector::default(), usize::MAX), Step::Done);
-        assert!(parser.lines_fast() >= 1_000 - plain_lines, "{} of {}", parser.lines_fast(), line(7));
+        assert!(parser.lines_fast() >= 1_000 - slow_lines_max, "{} of {}", parser.lines_fast(), line(7));
     };
     // The first line of each shape and the last lines of the body take the slow path.
     check(&|at| format!("cpu,host=h{},region=eu user={}i,system=-{at}i {at}\n", at % 10, at % 100), 4);
@@ -593,7 +600,7 @@ fn ordinary_lines_take_the_fast_path() {
 
 /// A cache that fills up without hits is disabled, and is enabled again when series repeat.
 #[test]
-fn series_that_never_come_again_are_not_remembered() {
+fn series_cache_is_disabled_until_series_repeat() {
     let body = |start: usize, count: usize| -> String {
         let line = |at: usize| format!("cpu,region=eu,host=h{at} user={at}i,idle=2.5 {at}\n");
         (start..start + count).map(line).collect()
@@ -601,47 +608,48 @@ fn series_that_never_come_again_are_not_remembered() {
     let mut scratch = Scratch::default();
     let read = |body: &str, scratch: Scratch| {
         let mut parser = Parser::new(options(""), scratch);
-        let mut sink = Numbers::default();
+        let mut sink = SeriesIdSink::default();
         assert_eq!(parser.step(body.as_bytes(), &mut sink, usize::MAX), Step::Done);
         let fast = parser.lines_fast();
         (sink.0, fast, parser.into_errors().1)
     };
-    let mut passed = 0;
+    let mut uncached_bodies = 0;
     for at in 0..40 {
-        let (numbers, fast, kept) = read(&body(at * 10_000, 10_000), scratch);
-        scratch = kept;
+        let (series_ids, fast, reused) = read(&body(at * 10_000, 10_000), scratch);
+        scratch = reused;
         assert!(fast >= 9_990, "{fast}");
-        passed += usize::from(numbers.iter().filter(|number| **number == PASSING).count() > 9_000);
+        uncached_bodies +=
+            usize::from(series_ids.iter().filter(|id| **id == UNCACHED_SERIES).count() > 9_000);
     }
-    assert!((34..40).contains(&passed), "{passed} of 40 bodies were uncached");
+    assert!((34..40).contains(&uncached_bodies), "{uncached_bodies} of 40 bodies were uncached");
     for (repeated, backslash) in [("one", ""), ("another", "\\ ")] {
-        let mut remembered = 0;
+        let mut cached_bodies = 0;
         for _ in 0..16 {
             let body = body(0, 5_000).replace("region=eu", &format!("region={repeated}{backslash}"));
-            let (numbers, fast, kept) = read(&body, scratch);
-            scratch = kept;
-            remembered += usize::from(fast >= 4_990 && !numbers.contains(&PASSING));
+            let (series_ids, fast, reused) = read(&body, scratch);
+            scratch = reused;
+            cached_bodies += usize::from(fast >= 4_990 && !series_ids.contains(&UNCACHED_SERIES));
         }
-        assert!(remembered >= 8, "{remembered} of 16 bodies were cached for {repeated}");
-        scratch.tables.let_series_pass();
+        assert!(cached_bodies >= 8, "{cached_bodies} of 16 bodies were cached for {repeated}");
+        scratch.tables.disable_series_cache();
     }
 }
 
 /// Records the series ID of each point.
 #[derive(Default)]
-struct Numbers(Vec<u32>);
+struct SeriesIdSink(Vec<u32>);
 
-impl Sink for Numbers {
+impl Sink for SeriesIdSink {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         self.0.push(point.series);
         Flow::Continue
     }
 
-    fn refuse(&mut self, _line: u32, _reason: &Refusal<'_>) {}
+    fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}
 }
 
 #[test]
-fn a_stream_is_cut_only_where_a_line_certainly_ends() {
+fn complete_line_requires_a_definite_line_end() {
     assert_eq!(complete_line(b"m v=1"), None);
     assert_eq!(complete_line(b"m v=1\nm"), Some(5));
     assert_eq!(complete_line(b"\n"), Some(0));
@@ -652,7 +660,7 @@ fn a_stream_is_cut_only_where_a_line_certainly_ends() {
 }
 
 #[test]
-fn types_have_the_suffix_they_are_sent_with() {
+fn type_suffix_matches_line_protocol() {
     assert_eq!(format::type_suffix(FieldType::Integer), "i");
     assert_eq!(format::type_suffix(FieldType::Float), "");
 }

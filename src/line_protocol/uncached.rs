@@ -7,10 +7,10 @@
 
 use tidemark_engine::model::series_key;
 
-use super::canonical::{Canonical, Spelled};
-use super::fast::{Fast, Read, read_rest};
-use super::structure::Structure;
-use super::{Flow, Options, PASSING, Point, Scratch, Sink};
+use super::canonical::{Canonicalizer, KeyForm};
+use super::fast::{FastPath, FastResult, read_tail};
+use super::structure::DelimiterScanner;
+use super::{Flow, Options, Point, Scratch, Sink, UNCACHED_SERIES};
 
 /// Tries to parse the line at `at` and pass it to the sink. Returns `None` if it needs the slow path.
 #[inline]
@@ -22,44 +22,45 @@ pub(super) fn read_line<S: Sink>(
     options: &Options,
     scratch: &mut Scratch,
     sink: &mut S,
-) -> Option<Read> {
-    let Scratch { tables, fast: Fast { structure, values, last_time, habits, canonical }, .. } = scratch;
+) -> Option<FastResult> {
+    let Scratch { tables, fast: FastPath { scanner, values, last_time, predictor, canonicalizer }, .. } =
+        scratch;
     if options.validate_keys {
         return None;
     }
-    let mut guess = habits.last_shape.checked_sub(1)?;
+    let mut predicted = predictor.last_shape.checked_sub(1)?;
     for _ in 0..2 {
-        let shape = tables.shape(guess);
+        let shape = tables.shape(predicted);
         if let Some(pattern) = &shape.pattern
             && let Some(name_end) = pattern.name_end(body, at)
-            && let Some((end, spelled)) = canonical
-                .read_alike(body, at, name_end)
-                .or_else(|| read_other_key(body, at, name_end, options, structure, canonical))
-            && let Some(rest) = read_rest(body, end + 1, pattern, options, now, values, last_time)
+            && let Some((end, form)) = canonicalizer
+                .read_same_layout(body, at, name_end)
+                .or_else(|| scan_key(body, at, name_end, options, scanner, canonicalizer))
+            && let Some(tail) = read_tail(body, end + 1, pattern, options, now, values, last_time)
         {
-            let key = match spelled {
-                Spelled::Canonical => &body[at..end],
-                Spelled::Otherwise => canonical.key(),
+            let key = match form {
+                KeyForm::Canonical => &body[at..end],
+                KeyForm::Reordered => canonicalizer.key(),
             };
             let hash = series_key::hash(key);
             let point = Point {
                 line,
-                series: PASSING,
+                series: UNCACHED_SERIES,
                 hash,
                 key,
                 shape,
-                timestamp: rest.timestamp,
-                values: &values[..rest.values],
-                text: &body[at..rest.end],
+                timestamp: tail.timestamp,
+                values: &values[..tail.values_len],
+                text: &body[at..tail.end],
             };
             if sink.point(&point) == Flow::Pause {
-                return Some(Read::Paused);
+                return Some(FastResult::Paused);
             }
-            habits.note_line(guess);
-            tables.note_passed(hash);
-            return Some(Read::Taken { next: rest.end + 1 });
+            predictor.record_line_shape(predicted);
+            tables.record_uncached(hash);
+            return Some(FastResult::Accepted { next: tail.end + 1 });
         }
-        guess = habits.line_after.get(guess as usize)?.checked_sub(1)?;
+        predicted = predictor.next_line_shape.get(predicted as usize)?.checked_sub(1)?;
     }
     None
 }
@@ -67,18 +68,18 @@ pub(super) fn read_line<S: Sink>(
 /// Scans a key whose tag layout differs from the cached one, and returns its end and form. Returns `None`
 /// unless its measurement ends at `name_end`.
 #[inline(never)]
-fn read_other_key(
+fn scan_key(
     body: &[u8],
     at: usize,
     name_end: usize,
     options: &Options,
-    structure: &mut Structure,
-    canonical: &mut Canonical,
-) -> Option<(usize, Spelled)> {
-    let marks = structure.find(body, at)?;
-    let (first, last) = (*marks.places.first()? as usize, *marks.places.last()? as usize);
+    scanner: &mut DelimiterScanner,
+    canonicalizer: &mut Canonicalizer,
+) -> Option<(usize, KeyForm)> {
+    let delimiters = scanner.find(body, at)?;
+    let (first, last) = (*delimiters.positions.first()? as usize, *delimiters.positions.last()? as usize);
     if first != name_end {
         return None;
     }
-    Some((last, canonical.read(body, at, marks, options)?))
+    Some((last, canonicalizer.read(body, at, delimiters, options)?))
 }

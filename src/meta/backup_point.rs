@@ -1,15 +1,15 @@
 //! The point in time that a backup covers, shared by the server and the backup tool.
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
 
 /// The point in time that a backup covers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Moment {
+pub struct BackupPoint {
     /// All writes below this HLC timestamp are on all their replicas. 0 if that could not be established.
     pub clock: u64,
     /// Unreachable nodes. The backup omits writes that only they have.
-    pub silent: Vec<NodeId>,
+    pub unreachable: Vec<NodeId>,
 }
 
-coded_struct!(Moment { clock, silent });
+binary_struct!(BackupPoint { clock, unreachable });

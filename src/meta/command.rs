@@ -29,7 +29,7 @@ pub struct RetentionPolicyChange {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
     /// Sets the cluster id. This is the first command of a cluster.
-    Found {
+    Bootstrap {
         cluster_id: u64,
     },
     /// Adds a node, or updates the one with this id.
@@ -80,22 +80,22 @@ pub enum Command {
         database: String,
         retention_policy: String,
         timestamp: i64,
-        slices: u32,
-        silent: Vec<NodeId>,
+        shards_per_node: u32,
+        unreachable: Vec<NodeId>,
     },
     /// Creates a shard group with an explicit time range, to match a group from another server. The range is
     /// clipped where another group begins. If a group already contains its start, that group is returned
     /// instead. If `shards_per_node` is 0, the core count of the largest data node is used.
-    CreateShardGroupOver {
+    CreateShardGroupWithRange {
         database: String,
         retention_policy: String,
         time: TimeRange,
-        slices: u32,
+        shards_per_node: u32,
     },
     /// Makes another owner the group's field type authority if the current one is unreachable.
-    MoveRegistrar {
+    MoveTypeAuthority {
         group: ShardGroupId,
-        silent: Vec<NodeId>,
+        unreachable: Vec<NodeId>,
     },
     /// Removes a node from the cluster and from all shards. Fails if it has the only replica of a shard.
     RemoveNode {
@@ -104,16 +104,16 @@ pub enum Command {
     /// Adds joining owners to under-replicated shards. They then copy the existing data. Nodes in
     /// `unreachable` are not chosen.
     AddOwners {
-        silent: Vec<NodeId>,
+        unreachable: Vec<NodeId>,
     },
     /// Records that a joining owner has copied the whole shard.
-    NoteCopied {
+    FinishCopy {
         group: ShardGroupId,
         shard: ShardId,
         node: NodeId,
     },
     /// Removes an owner with corrupt files from a shard, if another owner has a complete replica.
-    GiveUpCopy {
+    DropReplica {
         group: ShardGroupId,
         shard: ShardId,
         node: NodeId,
@@ -124,8 +124,8 @@ pub enum Command {
         moves: Vec<ShardMove>,
     },
     /// Removes leaving owners that no longer receive writes or queries.
-    NoteLeft {
-        left: Vec<(ShardGroupId, ShardId, NodeId)>,
+    FinishMoves {
+        owners: Vec<(ShardGroupId, ShardId, NodeId)>,
     },
     DeleteShardGroup {
         id: ShardGroupId,
@@ -171,7 +171,7 @@ pub enum Command {
         name: String,
     },
     /// Records the progress of continuous queries, ignoring those that no longer exist.
-    NoteContinuousQueryRuns {
+    RecordContinuousQueryRuns {
         runs: Vec<ContinuousQueryRun>,
     },
     CreateSubscription {
@@ -190,12 +190,12 @@ pub enum Command {
     /// fields.
     StartDelete {
         version: Version,
-        asked: NodeId,
+        coordinator: NodeId,
         target: DeleteTarget,
     },
     /// Records that the nodes in `done` have applied the delete and that the client is getting a success
     /// response.
-    NoteDelete {
+    AcknowledgeDelete {
         id: u64,
         done: Vec<NodeId>,
     },

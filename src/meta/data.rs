@@ -8,7 +8,7 @@ use tidemark_engine::model::{
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Data {
+pub struct ClusterMeta {
     /// Raft log index of the last applied command. Readers that need fresh metadata wait for an index.
     pub index: u64,
     /// Random id set by the first command; 0 until then.
@@ -90,7 +90,7 @@ pub struct ShardGroupInfo {
     /// Time of deletion, in nanoseconds.
     pub deleted_at: Option<i64>,
     /// The field type authority: the data node that assigns field types in this group.
-    pub registrar: NodeId,
+    pub type_authority: NodeId,
     pub shards: Vec<ShardInfo>,
 }
 
@@ -140,7 +140,7 @@ pub struct ContinuousQueryRun {
     /// End of the last window computed by a scheduled run, in nanoseconds.
     pub last_run: i64,
     /// Ranges to recompute because points arrived late or a run failed. Disjoint and sorted.
-    pub due_again: Vec<TimeRange>,
+    pub recompute: Vec<TimeRange>,
     /// Error of the last run; empty if it succeeded.
     pub error: String,
 }
@@ -183,13 +183,13 @@ pub struct PendingDelete {
     /// Only rows with lower versions are deleted, regardless of when the delete is applied.
     pub version: Version,
     /// The node that received the statement.
-    pub asked: NodeId,
+    pub coordinator: NodeId,
     pub target: DeleteTarget,
     /// Nodes that have not applied the delete yet, sorted by id.
-    pub left: Vec<NodeId>,
+    pub remaining: Vec<NodeId>,
     /// Whether the client received a success response. If so, the remaining nodes catch up later. Otherwise
     /// the coordinator is responsible for the delete.
-    pub is_answered: bool,
+    pub is_acknowledged: bool,
 }
 
 /// The data that a delete removes.
@@ -214,24 +214,24 @@ impl DeleteTarget {
     /// overlapping group, which also frees their field types.
     pub fn frees_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
-        let is_whole = self.series.is_none() && self.time.intersect(&range) == range;
-        self.measurements.is_some() && (self.whole_measurements || is_whole)
+        let covers_group = self.series.is_none() && self.time.intersect(&range) == range;
+        self.measurements.is_some() && (self.whole_measurements || covers_group)
     }
 
     /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
     pub fn groups<'a>(
         &self,
-        data: &'a Data,
+        data: &'a ClusterMeta,
     ) -> impl Iterator<Item = (&'a RetentionPolicyInfo, &'a ShardGroupInfo)> {
         let policies =
             data.database_by_id(self.database).into_iter().flat_map(|database| &database.retention_policies);
         policies
-            .filter(|policy| self.retention_policy.is_none_or(|wanted| wanted == policy.id))
+            .filter(|policy| self.retention_policy.is_none_or(|id| id == policy.id))
             .flat_map(|policy| policy.groups_in(self.time).map(move |group| (&**policy, &**group)))
     }
 }
 
-impl Data {
+impl ClusterMeta {
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseInfo>> {
         self.databases.iter().find(|database| database.name == name)
     }
@@ -246,19 +246,19 @@ impl Data {
     }
 
     /// Returns the shards that are live in this state but not in `newer`.
-    pub fn shards_gone_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
+    pub fn shards_dropped_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
-        let gone = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
-        gone.map(|(group, shard)| (group.id, shard.id)).collect()
+        let dropped = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
+        dropped.map(|(group, shard)| (group.id, shard.id)).collect()
     }
 
     /// Returns the shards that `node` owns in this state and that are still live, but not on `node`, in
     /// `newer`.
-    pub fn shards_left_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
+    pub fn shards_moved_away_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashMap<ShardId, bool> =
             newer.live_shards().map(|(_, shard)| (shard.id, shard.is_on(node))).collect();
-        let left = self.shards_of(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
-        left.map(|(group, shard, _)| (group.id, shard.id)).collect()
+        let moved = self.shards_of(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
+        moved.map(|(group, shard, _)| (group.id, shard.id)).collect()
     }
 
     pub fn user(&self, name: &str) -> Option<&UserInfo> {
@@ -296,7 +296,7 @@ impl Data {
 
     /// Returns a delete that was acknowledged to the client but that `node` has not applied yet.
     pub fn missed_delete(&self, node: NodeId) -> Option<&PendingDelete> {
-        self.pending_deletes.iter().find(|delete| delete.is_answered && delete.left.contains(&node))
+        self.pending_deletes.iter().find(|delete| delete.is_acknowledged && delete.remaining.contains(&node))
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
@@ -337,14 +337,14 @@ impl RetentionPolicyInfo {
     }
 
     /// Returns the oldest timestamp within the retention period, or `i64::MIN` if retention is infinite.
-    pub fn oldest_kept(&self, now: i64) -> i64 {
+    pub fn retention_cutoff(&self, now: i64) -> i64 {
         if self.duration == 0 { i64::MIN } else { now.saturating_sub(self.duration) }
     }
 }
 
 impl ShardGroupInfo {
     /// Returns whether the group's time range ended at least an hour ago, after which writes to it are rare.
-    pub fn is_complete(&self, now: i64) -> bool {
+    pub fn is_historical(&self, now: i64) -> bool {
         const HOUR_NS: i64 = 3_600 * 1_000_000_000;
         self.end.saturating_add(HOUR_NS) <= now
     }
@@ -377,16 +377,16 @@ impl ShardInfo {
     /// Returns whether `owner` serves queries. A leaving owner does so until its replacement has copied the
     /// shard.
     pub fn serves(&self, owner: &ShardOwner) -> bool {
-        let is_awaited = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
+        let has_joining_owner = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
         match owner.state {
             OwnerState::Serving => true,
-            OwnerState::Leaving => is_awaited(),
+            OwnerState::Leaving => has_joining_owner(),
             OwnerState::Joining => false,
         }
     }
 
     /// Returns whether any owner is joining or leaving.
-    pub fn moves(&self) -> bool {
+    pub fn is_moving(&self) -> bool {
         self.owners.iter().any(|owner| owner.state != OwnerState::Serving)
     }
 
@@ -409,11 +409,11 @@ impl UserInfo {
         self.privileges.iter().find(|(name, _)| name == database).map(|(_, privilege)| *privilege)
     }
 
-    pub fn may(&self, wanted: Privilege, database: &str) -> bool {
+    pub fn is_authorized(&self, required: Privilege, database: &str) -> bool {
         self.admin
             || match self.privilege(database) {
                 Some(Privilege::All) => true,
-                Some(privilege) => privilege == wanted && wanted != Privilege::None,
+                Some(privilege) => privilege == required && required != Privilege::None,
                 None => false,
             }
     }

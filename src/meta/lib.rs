@@ -19,14 +19,14 @@ pub mod shard_group;
 pub mod store;
 pub mod view;
 
-pub use self::raft::{Applied, Asked, Decision, Leader, Link, MetaStore, NoLink};
-pub use backup_point::Moment;
+pub use self::raft::{Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftTransport};
+pub use backup_point::BackupPoint;
 pub use command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec, ShardMove};
 pub use data::{
-    ContinuousQueryInfo, ContinuousQueryRun, Data, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
+    ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
     OwnerState, PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
     SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
-pub use store::Beginning;
+pub use store::StartMode;
 pub use view::View;

@@ -26,10 +26,10 @@ pub fn default_duration(policy_duration: i64) -> i64 {
 }
 
 /// Returns the shard group duration to use for `requested`, where 0 selects the default.
-pub fn normalised_duration(asked: i64, policy_duration: i64) -> i64 {
-    match asked {
+pub fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
+    match requested {
         0 => default_duration(policy_duration),
-        asked => asked.max(DURATION_MIN),
+        requested => requested.max(DURATION_MIN),
     }
 }
 
@@ -43,17 +43,17 @@ pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
 
 /// Returns the nodes to place a new group on. Unreachable nodes are excluded if enough others remain for the
 /// replication factor.
-pub fn nodes_for(nodes: &[NodeId], silent: &[NodeId], replica_n: u32) -> Vec<NodeId> {
-    let heard: Vec<NodeId> = nodes.iter().copied().filter(|node| !silent.contains(node)).collect();
-    let wanted = (replica_n.max(1) as usize).min(nodes.len());
-    if heard.len() >= wanted { heard } else { nodes.to_vec() }
+pub fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_n: u32) -> Vec<NodeId> {
+    let reachable: Vec<NodeId> = nodes.iter().copied().filter(|node| !unreachable.contains(node)).collect();
+    let replicas = (replica_n.max(1) as usize).min(nodes.len());
+    if reachable.len() >= replicas { reachable } else { nodes.to_vec() }
 }
 
 /// Returns the owners of each shard of a new group. The shard count is the smallest that gives every data
 /// node the same number, multiplied by `shards_per_node`.
 ///
 /// Every group starts with the same node, so that a series stays on the same nodes.
-pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> {
+pub fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
     if nodes.is_empty() {
         return Vec::new();
     }
@@ -61,10 +61,10 @@ pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> 
     let positions = (1..=nodes.len())
         .find(|n| (n * replicas).is_multiple_of(nodes.len()))
         .expect("the node count itself always divides evenly");
-    (0..positions * slices.max(1) as usize)
+    (0..positions * shards_per_node.max(1) as usize)
         .map(|shard| {
             let mut owners: Vec<NodeId> =
-                (0..replicas).map(|copy| nodes[(shard * replicas + copy) % nodes.len()]).collect();
+                (0..replicas).map(|replica| nodes[(shard * replicas + replica) % nodes.len()]).collect();
             owners.sort_unstable();
             owners
         })
@@ -76,34 +76,38 @@ pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> 
 /// A node's slots continue from group to group, as if all its shards were assigned to its cores round-robin.
 /// If a group's shards divide evenly among the cores, a series stays on the same core in every group.
 /// Otherwise successive groups rotate through the cores.
-pub fn with_slots(group: ShardGroupId, placed: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
-    let mut held: HashMap<NodeId, u64> = HashMap::new();
-    for node in placed.iter().flatten() {
-        *held.entry(*node).or_default() += 1;
+pub fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
+    let mut shard_counts: HashMap<NodeId, u64> = HashMap::new();
+    for node in placement.iter().flatten() {
+        *shard_counts.entry(*node).or_default() += 1;
     }
     let mut next: HashMap<NodeId, u64> =
-        held.into_iter().map(|(node, count)| (node, group.0.wrapping_mul(count))).collect();
+        shard_counts.into_iter().map(|(node, count)| (node, group.0.wrapping_mul(count))).collect();
     let mut owner = |node| {
         let next = next.entry(node).or_default();
         let slot = *next;
         *next = slot.wrapping_add(1);
         ShardOwner { node, slot, state: OwnerState::Serving }
     };
-    placed.into_iter().map(|nodes| nodes.into_iter().map(&mut owner).collect()).collect()
+    placement.into_iter().map(|nodes| nodes.into_iter().map(&mut owner).collect()).collect()
 }
 
 /// Chooses a group's field type authority. It rotates among the owners by group id, preferring reachable
 /// ones.
-pub fn registrar(group: ShardGroupId, shards: &[ShardInfo], silent: &[NodeId]) -> Option<NodeId> {
+pub fn choose_type_authority(
+    group: ShardGroupId,
+    shards: &[ShardInfo],
+    unreachable: &[NodeId],
+) -> Option<NodeId> {
     let mut owners: Vec<NodeId> =
         shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     owners.sort_unstable();
     owners.dedup();
-    if owners.iter().any(|owner| !silent.contains(owner)) {
-        owners.retain(|owner| !silent.contains(owner));
+    if owners.iter().any(|owner| !unreachable.contains(owner)) {
+        owners.retain(|owner| !unreachable.contains(owner));
     }
-    let turn = group.0.checked_rem(owners.len() as u64)?;
-    Some(owners[turn as usize])
+    let position = group.0.checked_rem(owners.len() as u64)?;
+    Some(owners[position as usize])
 }
 
 #[cfg(test)]
@@ -119,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_of_time_have_groups() {
+    fn extreme_timestamps_have_groups() {
         for timestamp in [tidemark_engine::model::TIME_MIN, -1, 0, TIME_MAX] {
             let (start, end) = bounds(timestamp, 7 * DAY);
             assert!(start <= timestamp && timestamp < end, "{timestamp}");
@@ -131,30 +135,30 @@ mod tests {
     }
 
     /// Counts the shards of a group on each core of `node`.
-    fn by_core(owners: &[Vec<ShardOwner>], node: NodeId, cores: usize) -> Vec<usize> {
-        let mut held = vec![0; cores];
+    fn shards_per_core(owners: &[Vec<ShardOwner>], node: NodeId, cores: usize) -> Vec<usize> {
+        let mut shard_counts = vec![0; cores];
         for owner in owners.iter().flatten().filter(|owner| owner.node == node) {
-            held[(owner.slot % cores as u64) as usize] += 1;
+            shard_counts[(owner.slot % cores as u64) as usize] += 1;
         }
-        held
+        shard_counts
     }
 
     #[test]
-    fn every_core_of_every_node_holds_equally_many_shards() {
-        for (count, cores, copies) in (1..=8).flat_map(|count| {
-            (1..=8).flat_map(move |cores| (1..=3).map(move |copies| (count, cores, copies)))
+    fn shards_are_spread_evenly_over_nodes_and_cores() {
+        for (count, cores, replicas) in (1..=8).flat_map(|count| {
+            (1..=8).flat_map(move |cores| (1..=3).map(move |replicas| (count, cores, replicas)))
         }) {
             let nodes = nodes(count);
-            let placed = place(&nodes, copies, cores);
-            let per_core = placed.len() * placed[0].len() / (count as usize * cores as usize);
+            let placement = place_shards(&nodes, replicas, cores);
+            let per_core = placement.len() * placement[0].len() / (count as usize * cores as usize);
             for group in 1..4 {
-                let owners = with_slots(ShardGroupId(group), placed.clone());
+                let owners = assign_slots(ShardGroupId(group), placement.clone());
                 for node in &nodes {
-                    let held = by_core(&owners, *node, cores as usize);
+                    let shard_counts = shards_per_core(&owners, *node, cores as usize);
                     assert_eq!(
-                        held,
+                        shard_counts,
                         vec![per_core; cores as usize],
-                        "{count} nodes, {cores} cores, {copies} replicas"
+                        "{count} nodes, {cores} cores, {replicas} replicas"
                     );
                 }
             }
@@ -162,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn a_series_stays_on_its_core_from_group_to_group() {
-        for (count, cores, copies) in [(1, 4, 1), (2, 2, 1), (3, 2, 2), (4, 8, 3)] {
-            let placed = place(&nodes(count), copies, cores);
+    fn series_stays_on_its_core_across_groups() {
+        for (count, cores, replicas) in [(1, 4, 1), (2, 2, 1), (3, 2, 2), (4, 8, 3)] {
+            let placement = place_shards(&nodes(count), replicas, cores);
             let cores_of = |group| {
-                let owners = with_slots(ShardGroupId(group), placed.clone()).into_iter().flatten();
+                let owners = assign_slots(ShardGroupId(group), placement.clone()).into_iter().flatten();
                 owners.map(|owner| (owner.node, owner.slot % u64::from(cores))).collect::<Vec<_>>()
             };
             assert!((2..9).all(|group| cores_of(group) == cores_of(1)), "{count} nodes of {cores} cores");
@@ -174,27 +178,30 @@ mod tests {
     }
 
     #[test]
-    fn where_shards_do_not_go_into_the_cores_evenly_groups_take_turns() {
-        let held = |slices, cores: usize| {
-            let mut held = vec![0; cores];
+    fn groups_rotate_when_shards_do_not_divide_among_cores() {
+        let shard_counts = |shards_per_node, cores: usize| {
+            let mut shard_counts = vec![0; cores];
             for group in 1..=cores as u64 {
-                let owners = with_slots(ShardGroupId(group), place(&nodes(1), 1, slices));
-                by_core(&owners, NodeId(1), cores)
+                let owners = assign_slots(ShardGroupId(group), place_shards(&nodes(1), 1, shards_per_node));
+                shards_per_core(&owners, NodeId(1), cores)
                     .iter()
-                    .zip(&mut held)
-                    .for_each(|(more, held)| *held += more);
+                    .zip(&mut shard_counts)
+                    .for_each(|(count, shard_counts)| *shard_counts += count);
             }
-            held
+            shard_counts
         };
         // Groups with one shard, groups with three, and groups created before the node gained cores.
-        assert_eq!((held(1, 3), held(3, 2), held(2, 4)), (vec![1; 3], vec![3; 2], vec![2; 4]));
+        assert_eq!(
+            (shard_counts(1, 3), shard_counts(3, 2), shard_counts(2, 4)),
+            (vec![1; 3], vec![3; 2], vec![2; 4])
+        );
     }
 
     #[test]
-    fn silent_nodes_get_nothing_while_enough_others_are_there() {
-        let chosen = |silent: &[u64], copies| {
-            let silent: Vec<_> = silent.iter().copied().map(NodeId).collect();
-            nodes_for(&nodes(3), &silent, copies).iter().map(|node| node.0).collect::<Vec<_>>()
+    fn unreachable_nodes_are_skipped_if_enough_others_remain() {
+        let chosen = |unreachable: &[u64], replicas| {
+            let unreachable: Vec<_> = unreachable.iter().copied().map(NodeId).collect();
+            candidate_nodes(&nodes(3), &unreachable, replicas).iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(chosen(&[2], 1), [1, 3]);
         assert_eq!(chosen(&[2], 2), [1, 3]);

@@ -10,27 +10,27 @@ use std::sync::Arc;
 
 use tidemark_engine::task::notify::Signal;
 
-use super::data::Data;
+use super::data::ClusterMeta;
 
 /// A handle to a core's current metadata. It is cheap to clone within that core.
 #[derive(Clone, Default)]
 pub struct View {
-    data: Rc<RefCell<Arc<Data>>>,
+    data: Rc<RefCell<Arc<ClusterMeta>>>,
     installed: Signal,
 }
 
 impl View {
-    pub fn new(data: Arc<Data>) -> Self {
+    pub fn new(data: Arc<ClusterMeta>) -> Self {
         Self { data: Rc::new(RefCell::new(data)), installed: Signal::new() }
     }
 
     /// Returns the current metadata. Hold it for no longer than one request.
-    pub fn current(&self) -> Arc<Data> {
+    pub fn current(&self) -> Arc<ClusterMeta> {
         self.data.borrow().clone()
     }
 
     /// Installs `data` unless it is older than the current metadata.
-    pub fn install(&self, data: Arc<Data>) {
+    pub fn install(&self, data: Arc<ClusterMeta>) {
         let mut current = self.data.borrow_mut();
         if data.index >= current.index {
             *current = data;
@@ -39,7 +39,7 @@ impl View {
     }
 
     /// Waits until the metadata has reached `index`.
-    pub async fn reached(&self, index: u64) {
+    pub async fn wait_for_index(&self, index: u64) {
         self.installed.until(|| self.data.borrow().index >= index).await;
     }
 }
@@ -51,9 +51,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_state_never_replaces_a_newer_one() {
+    fn older_state_never_replaces_a_newer_one() {
         let view = View::default();
-        let at = |index| Arc::new(Data { index, ..Data::default() });
+        let at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
         view.install(at(3));
         view.install(at(2));
         assert_eq!(view.current().index, 3);
@@ -62,10 +62,10 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_an_index_is_woken_by_the_first_state_that_has_it() {
+    fn waiter_wakes_when_its_index_is_reached() {
         let view = View::default();
-        let at = |index| Arc::new(Data { index, ..Data::default() });
-        let mut waiting = Box::pin(view.reached(3));
+        let at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
+        let mut waiting = Box::pin(view.wait_for_index(3));
         assert!(block_on(poll_once(&mut waiting)).is_none());
         view.install(at(2));
         assert!(block_on(poll_once(&mut waiting)).is_none());

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use tidemark_engine::model::{Value, series_key};
 use tidemark_influxql::{ResolvedStatement, Statement, parse_query, parse_statement};
 
-use super::result::Collected;
+use super::result::CollectingSink;
 use super::source::memory::MemorySource;
 use super::{Context, Control, DataSource, Limits, select};
 use crate::encode::{Encoder, Epoch, Options};
@@ -19,7 +19,7 @@ const NOW: i64 = 1_700_000_000_000_000_000;
 
 /// Writes line protocol to `source`. Uses an independent parser, because the parser is not under test.
 pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, unit: i64, data: &str) {
-    let Ok(place) = source.place(database, retention_policy) else { return };
+    let Ok(target) = source.resolve_policy(database, retention_policy) else { return };
     for line in influxdb_line_protocol::parse_lines(data).flatten() {
         let tags: Vec<(String, String)> = line
             .series
@@ -46,7 +46,7 @@ pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, 
                 (name.to_string().into_bytes(), value)
             })
             .collect();
-        source.write(&place, &key.0, line.timestamp.map_or(NOW, |time| time * unit), fields);
+        source.write(&target, &key.0, line.timestamp.map_or(NOW, |time| time * unit), fields);
     }
 }
 
@@ -61,20 +61,20 @@ fn parameter<'a>(entry: &'a Json, name: &str) -> &'a str {
 }
 
 /// Compares two JSON values, treating numerically equal numbers as equal.
-fn same(a: &Json, b: &Json) -> bool {
+fn json_eq(a: &Json, b: &Json) -> bool {
     match (a, b) {
         (Json::Number(a), Json::Number(b)) => {
             a == b || a.to_string().parse::<f64>().ok() == b.to_string().parse::<f64>().ok()
         }
-        (Json::Array(a), Json::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b)),
+        (Json::Array(a), Json::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| json_eq(a, b)),
         (Json::Object(a), Json::Object(b)) => {
-            a.len() == b.len() && a.iter().all(|(key, a)| b.get(key).is_some_and(|b| same(a, b)))
+            a.len() == b.len() && a.iter().all(|(key, a)| b.get(key).is_some_and(|b| json_eq(a, b)))
         }
         _ => a == b,
     }
 }
 
-pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> Option<String> {
+pub fn run_statements(source: &MemorySource, statements: &[Statement], entry: &Json) -> Option<String> {
     let mut encoder = Encoder::new(Options {
         epoch: Epoch::from_parameter(parameter(entry, "epoch")),
         chunk_size: (parameter(entry, "chunked") == "true")
@@ -89,7 +89,7 @@ pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> 
             return None;
         }
         let context = Context { now: NOW, control: Control::new(Limits::default()) };
-        let mut collected = Collected::default();
+        let mut collected = CollectingSink::default();
         let outcome = futures_lite::future::block_on(select(source, statement, &context, &mut collected));
         encoder.begin_statement(id as u64);
         for series in &collected.series {
@@ -103,11 +103,11 @@ pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> 
 
 /// Cases with a known difference in the order of rows with equal timestamps. See
 /// docs/reference/compatibility.md.
-const DIFFERENT: [&str; 1] = ["v1.8/Query_OrderByTime#2"];
+const KNOWN_DIFFERENCES: [&str; 1] = ["v1.8/Query_OrderByTime#2"];
 
 /// Returns whether the entry needs a feature that the in-memory source does not have: rejecting points, the
 /// current time, deletes or INTO.
-fn changes_what_there_is(kind: &str, entry: &Json) -> bool {
+fn is_unsupported(kind: &str, entry: &Json) -> bool {
     let text = entry.to_string();
     match kind {
         "writes" => {
@@ -123,10 +123,9 @@ fn changes_what_there_is(kind: &str, entry: &Json) -> bool {
 
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
-fn selects_of_the_server_suite_answer_as_influxdb_does() {
-    let folder =
-        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
-    let text = std::fs::read_to_string(format!("{folder}/server_suite.json")).expect("the suite is readable");
+fn server_suite_selects_match_influxdb() {
+    let dir = std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
+    let text = std::fs::read_to_string(format!("{dir}/server_suite.json")).expect("the suite is readable");
     let cases: Vec<Json> = serde_json::from_str(&text).expect("the suite is JSON");
     let only = std::env::var("TIDEMARK_CONFORMANCE_ONLY").unwrap_or_default();
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
@@ -141,7 +140,7 @@ fn selects_of_the_server_suite_answer_as_influxdb_does() {
             entries.extend(case[kind].as_array().into_iter().flatten().map(|entry| (kind, entry)));
         }
         entries.sort_by_key(|(_, entry)| entry["order"].as_u64());
-        if entries.iter().any(|(kind, entry)| changes_what_there_is(kind, entry)) {
+        if entries.iter().any(|(kind, entry)| is_unsupported(kind, entry)) {
             skipped += case["queries"].as_array().map_or(0, Vec::len);
             continue;
         }
@@ -176,12 +175,12 @@ fn selects_of_the_server_suite_answer_as_influxdb_does() {
                 }
                 _ => {
                     let command = entry["command"].as_str().unwrap_or_default();
-                    let whole = entry.to_string();
+                    let entry_json = entry.to_string();
                     let Ok(query) = parse_query(command, &Default::default()) else {
                         skipped += 1;
                         continue;
                     };
-                    if whole.contains("${")
+                    if entry_json.contains("${")
                         || entry["skip"] == true
                         || entry["skip"].is_string()
                         || entry["expected"].is_null()
@@ -189,13 +188,13 @@ fn selects_of_the_server_suite_answer_as_influxdb_does() {
                         skipped += 1;
                         continue;
                     }
-                    let Some(got) = answer(&source, &query.statements, entry) else {
+                    let Some(got) = run_statements(&source, &query.statements, entry) else {
                         skipped += 1;
                         continue;
                     };
-                    let good =
-                        serde_json::from_str::<Json>(&got).is_ok_and(|got| same(&got, &entry["expected"]));
-                    if good || DIFFERENT.iter().any(|id| entry["id"] == *id) {
+                    let is_match =
+                        serde_json::from_str::<Json>(&got).is_ok_and(|got| json_eq(&got, &entry["expected"]));
+                    if is_match || KNOWN_DIFFERENCES.iter().any(|id| entry["id"] == *id) {
                         passed += 1;
                     } else {
                         failed += 1;

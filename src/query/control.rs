@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 use super::error::{QueryError, Result};
 
@@ -45,33 +45,33 @@ pub struct Control {
 
 #[derive(Debug)]
 struct Inner {
-    ended: Cell<Option<End>>,
+    cancel_reason: Cell<Option<CancelReason>>,
     limits: Limits,
     points: Cell<u64>,
-    held: Cell<u64>,
+    used_bytes: Cell<u64>,
     peak: Cell<u64>,
     /// Peak memory of the query's scans, summed over all cores.
     scans_peak: Cell<u64>,
-    pace: Pace,
+    pace: YieldBudget,
     /// Woken on cancellation, so that a task waiting for data stops immediately.
-    waiting: RefCell<Option<Waker>>,
+    waker: RefCell<Option<Waker>>,
     /// The number of live [`CleanupGuard`]s.
-    leaving: Cell<usize>,
+    active_cleanups: Cell<usize>,
 }
 
 /// Indicates that the query's resources are being released incrementally; see [`Control::begin_cleanup`].
-pub struct Leaving(Control);
+pub struct CleanupGuard(Control);
 
-impl Drop for Leaving {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        let leaving = &self.0.inner.leaving;
-        leaving.set(leaving.get() - 1);
+        let count = &self.0.inner.active_cleanups;
+        count.set(count.get() - 1);
     }
 }
 
 /// The reason that a query was canceled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum CancelReason {
     Killed,
     Timeout,
     Aborted,
@@ -82,15 +82,15 @@ impl Control {
     pub fn new(limits: Limits) -> Self {
         Self {
             inner: Rc::new(Inner {
-                ended: Cell::new(None),
+                cancel_reason: Cell::new(None),
                 limits,
                 points: Cell::new(0),
-                held: Cell::new(0),
+                used_bytes: Cell::new(0),
                 peak: Cell::new(0),
                 scans_peak: Cell::new(0),
-                pace: Pace::new(),
-                waiting: RefCell::default(),
-                leaving: Cell::new(0),
+                pace: YieldBudget::new(),
+                waker: RefCell::default(),
+                active_cleanups: Cell::new(0),
             }),
         }
     }
@@ -100,11 +100,11 @@ impl Control {
     }
 
     /// Cancels the query at its next check. Only the first reason is recorded.
-    pub fn end(&self, reason: End) {
-        if self.inner.ended.get().is_none() {
-            self.inner.ended.set(Some(reason));
-            let waiting = self.inner.waiting.take();
-            if let Some(waker) = waiting {
+    pub fn cancel(&self, reason: CancelReason) {
+        if self.inner.cancel_reason.get().is_none() {
+            self.inner.cancel_reason.set(Some(reason));
+            let pending_waker = self.inner.waker.take();
+            if let Some(waker) = pending_waker {
                 waker.wake();
             }
         }
@@ -115,11 +115,11 @@ impl Control {
     ///
     /// Stays pending while a [`CleanupGuard`] is alive, because the caller would otherwise drop all of the
     /// query's resources at once. The query itself returns the error after the cleanup.
-    pub async fn ended(&self) -> QueryError {
+    pub async fn canceled(&self) -> QueryError {
         poll_fn(|cx| match self.check() {
-            Err(error) if self.inner.leaving.get() == 0 => Poll::Ready(error),
+            Err(error) if self.inner.active_cleanups.get() == 0 => Poll::Ready(error),
             _ => {
-                *self.inner.waiting.borrow_mut() = Some(cx.waker().clone());
+                *self.inner.waker.borrow_mut() = Some(cx.waker().clone());
                 Poll::Pending
             }
         })
@@ -127,28 +127,28 @@ impl Control {
     }
 
     /// Marks an incremental cleanup as in progress until the returned guard is dropped.
-    pub fn leaving(&self) -> Leaving {
-        self.inner.leaving.set(self.inner.leaving.get() + 1);
-        Leaving(self.clone())
+    pub fn begin_cleanup(&self) -> CleanupGuard {
+        self.inner.active_cleanups.set(self.inner.active_cleanups.get() + 1);
+        CleanupGuard(self.clone())
     }
 
-    pub fn is_ended(&self) -> bool {
-        self.inner.ended.get().is_some()
+    pub fn is_canceled(&self) -> bool {
+        self.inner.cancel_reason.get().is_some()
     }
 
     /// Fails if the query was canceled.
     pub fn check(&self) -> Result<()> {
-        match self.inner.ended.get() {
+        match self.inner.cancel_reason.get() {
             None => Ok(()),
-            Some(End::Killed) => Err(QueryError::Killed),
-            Some(End::Timeout) => Err(QueryError::Timeout),
-            Some(End::Aborted) => Err(QueryError::Aborted),
-            Some(End::Shutdown) => Err(QueryError::Shutdown),
+            Some(CancelReason::Killed) => Err(QueryError::Killed),
+            Some(CancelReason::Timeout) => Err(QueryError::Timeout),
+            Some(CancelReason::Aborted) => Err(QueryError::Aborted),
+            Some(CancelReason::Shutdown) => Err(QueryError::Shutdown),
         }
     }
 
     /// Adds to the number of points read. Fails if the total exceeds the limit.
-    pub fn read(&self, points: u64) -> Result<()> {
+    pub fn count_points(&self, points: u64) -> Result<()> {
         let total = self.inner.points.get() + points;
         self.inner.points.set(total);
         let max = self.inner.limits.points_max;
@@ -157,18 +157,18 @@ impl Control {
 
     /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
     /// budget.
-    pub fn hold(&self, bytes: i64) -> Result<()> {
-        let held = self.inner.held.get().saturating_add_signed(bytes);
-        self.inner.held.set(held);
-        self.inner.peak.set(self.inner.peak.get().max(held));
+    pub fn track_memory(&self, bytes: i64) -> Result<()> {
+        let used = self.inner.used_bytes.get().saturating_add_signed(bytes);
+        self.inner.used_bytes.set(used);
+        self.inner.peak.set(self.inner.peak.get().max(used));
         let max = self.inner.limits.budget_bytes;
-        if max > 0 && held > max { Err(QueryError::Memory { wanted: held, max }) } else { Ok(()) }
+        if max > 0 && used > max { Err(QueryError::Memory { wanted: used, max }) } else { Ok(()) }
     }
 
     /// Resets the point and memory counters before the query is retried.
-    pub fn begin_anew(&self) {
+    pub fn reset_usage(&self) {
         self.inner.points.set(0);
-        self.inner.held.set(0);
+        self.inner.used_bytes.set(0);
     }
 
     pub fn points(&self) -> u64 {
@@ -177,7 +177,7 @@ impl Control {
 
     /// Records a scan's peak memory across all cores. Scans may run concurrently, so their peaks are summed
     /// as an upper bound.
-    pub fn scanned(&self, peak_bytes: u64) {
+    pub fn record_scan_peak(&self, peak_bytes: u64) {
         self.inner.scans_peak.set(self.inner.scans_peak.get() + peak_bytes);
     }
 
@@ -188,15 +188,15 @@ impl Control {
 
     /// Yields if the time slice has expired, then checks for cancellation. Call it between steps whose cost
     /// grows with the size of the statement.
-    pub async fn between_steps(&self) -> Result<()> {
-        self.inner.pace.spent_at_least(0).await;
+    pub async fn yield_if_due(&self) -> Result<()> {
+        self.inner.pace.consume_at_least(0).await;
         self.check()
     }
 
     /// Charges about `nanoseconds` of work to the yield budget and yields if it is exhausted. Fails if the
     /// query was canceled. Every loop over rows must call this.
-    pub async fn spent(&self, nanoseconds: u64) -> Result<()> {
-        self.inner.pace.spent(nanoseconds).await;
+    pub async fn charge(&self, nanoseconds: u64) -> Result<()> {
+        self.inner.pace.consume(nanoseconds).await;
         self.check()
     }
 }
@@ -218,26 +218,30 @@ mod tests {
     }
 
     #[test]
-    fn every_end_has_its_error_and_the_first_one_stays() {
-        for (end, error) in [
-            (End::Killed, QueryError::Killed),
-            (End::Timeout, QueryError::Timeout),
-            (End::Aborted, QueryError::Aborted),
-            (End::Shutdown, QueryError::Shutdown),
+    fn first_cancel_reason_determines_the_error() {
+        for (reason, error) in [
+            (CancelReason::Killed, QueryError::Killed),
+            (CancelReason::Timeout, QueryError::Timeout),
+            (CancelReason::Aborted, QueryError::Aborted),
+            (CancelReason::Shutdown, QueryError::Shutdown),
         ] {
             let control = control(0, 0);
-            assert!(control.check().is_ok() && !control.is_ended());
-            control.end(end);
-            control.end(if end == End::Killed { End::Timeout } else { End::Killed });
-            assert!(control.is_ended());
+            assert!(control.check().is_ok() && !control.is_canceled());
+            control.cancel(reason);
+            control.cancel(if reason == CancelReason::Killed {
+                CancelReason::Timeout
+            } else {
+                CancelReason::Killed
+            });
+            assert!(control.is_canceled());
             assert_eq!(control.check(), Err(error.clone()));
-            assert_eq!(block_on(control.spent(1)), Err(error.clone()));
-            assert_eq!(block_on(control.ended()), error);
+            assert_eq!(block_on(control.charge(1)), Err(error.clone()));
+            assert_eq!(block_on(control.canceled()), error);
         }
     }
 
     #[test]
-    fn who_waits_for_an_end_is_woken_by_it() {
+    fn cancel_wakes_the_waiting_task() {
         struct Woken(AtomicBool);
         impl Wake for Woken {
             fn wake(self: Arc<Self>) {
@@ -247,21 +251,21 @@ mod tests {
         let (control, woken) = (control(0, 0), Arc::new(Woken(AtomicBool::new(false))));
         let waker = Waker::from(woken.clone());
         let mut cx = Context::from_waker(&waker);
-        let mut waiting = pin!(control.ended());
+        let mut waiting = pin!(control.canceled());
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
         assert!(!woken.0.load(Ordering::Relaxed));
-        control.end(End::Killed);
+        control.cancel(CancelReason::Killed);
         assert!(woken.0.load(Ordering::Relaxed));
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Ready(QueryError::Killed));
     }
 
     #[test]
-    fn who_waits_for_an_end_is_not_answered_while_what_the_query_holds_is_let_go_of() {
+    fn canceled_stays_pending_during_cleanup() {
         let mut cx = Context::from_waker(Waker::noop());
         let control = control(0, 0);
-        let mut waiting = pin!(control.ended());
-        control.end(End::Timeout);
-        let (outer, inner) = (control.leaving(), control.leaving());
+        let mut waiting = pin!(control.canceled());
+        control.cancel(CancelReason::Timeout);
+        let (outer, inner) = (control.begin_cleanup(), control.begin_cleanup());
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
         drop(inner);
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
@@ -272,16 +276,19 @@ mod tests {
     #[test]
     fn points_and_bytes_are_counted_up_to_their_limits() {
         let bounded = control(10, 100);
-        assert_eq!((bounded.read(4), bounded.read(6)), (Ok(()), Ok(())));
-        assert_eq!(bounded.read(1), Err(QueryError::PointsMax { wanted: 11, max: 10 }));
+        assert_eq!((bounded.count_points(4), bounded.count_points(6)), (Ok(()), Ok(())));
+        assert_eq!(bounded.count_points(1), Err(QueryError::PointsMax { wanted: 11, max: 10 }));
         assert_eq!(bounded.points(), 11);
-        assert_eq!(bounded.hold(100), Ok(()));
-        assert_eq!(bounded.hold(1), Err(QueryError::Memory { wanted: 101, max: 100 }));
-        assert_eq!((bounded.hold(-51), bounded.hold(20)), (Ok(()), Ok(())));
-        bounded.scanned(7);
-        bounded.scanned(8);
+        assert_eq!(bounded.track_memory(100), Ok(()));
+        assert_eq!(bounded.track_memory(1), Err(QueryError::Memory { wanted: 101, max: 100 }));
+        assert_eq!((bounded.track_memory(-51), bounded.track_memory(20)), (Ok(()), Ok(())));
+        bounded.record_scan_peak(7);
+        bounded.record_scan_peak(8);
         assert_eq!(bounded.peak_bytes(), 101 + 15, "the query's peak plus the scans' peaks");
         let unbounded = control(0, 0);
-        assert_eq!((unbounded.read(u64::MAX / 2), unbounded.hold(i64::MAX)), (Ok(()), Ok(())));
+        assert_eq!(
+            (unbounded.count_points(u64::MAX / 2), unbounded.track_memory(i64::MAX)),
+            (Ok(()), Ok(()))
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use tidemark_engine::Error as EngineError;
-use tidemark_influxql::shortened;
+use tidemark_influxql::truncate_for_error;
 use tidemark_meta::MetaError;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
@@ -37,7 +37,7 @@ pub enum QueryError {
 
 impl QueryError {
     pub fn statement(text: impl Into<String>) -> Self {
-        Self::Statement(shortened(text.into()))
+        Self::Statement(truncate_for_error(text.into()))
     }
 
     /// Returns the error for a statement that needs a database when none was specified.
@@ -88,8 +88,8 @@ impl From<MetaError> for QueryError {
 impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {
         match error {
-            EngineError::Budget { wanted, max } => Self::Memory { wanted, max },
-            EngineError::Limit { wanted, max, .. } => Self::SeriesMax { wanted, max },
+            EngineError::Budget { requested: wanted, max } => Self::Memory { wanted, max },
+            EngineError::Limit { requested: wanted, max, .. } => Self::SeriesMax { wanted, max },
             EngineError::Cancelled => Self::Killed,
             other => Self::Engine(other),
         }

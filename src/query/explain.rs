@@ -2,22 +2,22 @@
 //! its cost without running it.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanCost};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::scan::request::{ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef,
 };
 
 use super::error::Result;
-use super::plan::columns::text;
+use super::plan::columns::expr_text;
 use super::plan::inputs::Input;
-use super::plan::rewrite::{calls_in, time_range};
+use super::plan::rewrite::{collect_calls, time_range};
 use super::plan::types::Type;
 use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{Context, prepare};
 use super::source::DataSource;
-use super::source::merge_schema::merge_catalogs;
+use super::source::merge_schema::merge_schema_replies;
 
 /// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;
@@ -40,7 +40,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
         ExplainKind::Plan => ("QUERY PLAN", plan_lines(&statement.select, &plan, shards, &cost)),
         ExplainKind::Estimate => ("QUERY ESTIMATE", estimate_lines(shards, &cost)),
         ExplainKind::Analyze => {
-            let (rows, pieces) = run(source, &plan, context).await?;
+            let (rows, batches) = run(source, &plan, context).await?;
             let ended = clock();
             (
                 "EXPLAIN ANALYZE",
@@ -57,7 +57,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
                     format!("    ├── block_bytes: {}", cost.block_bytes),
                     format!("    ├── points_read: {}", context.control.points()),
                     format!("    ├── peak_memory_bytes: {}", context.control.peak_bytes()),
-                    format!("    ├── series_pieces: {pieces}"),
+                    format!("    ├── series_pieces: {batches}"),
                     format!("    └── rows: {rows}"),
                 ],
             )
@@ -70,12 +70,12 @@ pub async fn explain<D: DataSource, S: ResultSink>(
 async fn run<D: DataSource>(source: &D, plan: &Plan, context: &Context) -> Result<(usize, usize)> {
     let mut stream =
         super::exec::SelectStream::new(plan, source, context.control.clone(), context.now as u64);
-    let (mut rows, mut pieces) = (0, 0);
+    let (mut rows, mut batches) = (0, 0);
     while let Some(batch) = stream.next().await? {
         rows += batch.times.len();
-        pieces += 1;
+        batches += 1;
     }
-    Ok((rows, pieces))
+    Ok((rows, batches))
 }
 
 fn duration(nanoseconds: i64) -> String {
@@ -92,16 +92,19 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
     }
     let mut calls: Vec<&Expr> = Vec::new();
     for field in &select.fields {
-        calls_in(&field.expr, &mut calls);
+        collect_calls(&field.expr, &mut calls);
     }
     let mut seen = std::collections::HashSet::new();
-    let mut expressions: Vec<String> =
-        calls.into_iter().map(|call| typed(call, plan)).filter(|text| seen.insert(text.clone())).collect();
+    let mut expressions: Vec<String> = calls
+        .into_iter()
+        .map(|call| format_typed_call(call, plan))
+        .filter(|text| seen.insert(text.clone()))
+        .collect();
     if expressions.is_empty() {
         expressions.push("<nil>".to_string());
     }
     let aux: Vec<String> =
-        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| text(&reference(input))).collect();
+        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| expr_text(&reference(input))).collect();
     let mut lines = Vec::new();
     for (at, expression) in expressions.iter().enumerate() {
         if at > 0 {
@@ -122,7 +125,7 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
 }
 
 /// Formats a call with the types of its arguments.
-fn typed(call: &Expr, plan: &Plan) -> String {
+fn format_typed_call(call: &Expr, plan: &Plan) -> String {
     let mut call = call.clone();
     call.walk_mut(&mut |part| {
         if let Expr::VarRef(var) = part
@@ -131,7 +134,7 @@ fn typed(call: &Expr, plan: &Plan) -> String {
             *part = reference(input);
         }
     });
-    text(&call)
+    expr_text(&call)
 }
 
 fn reference(input: &Input) -> Expr {
@@ -176,25 +179,27 @@ async fn add_cost<D: DataSource>(
             match planned {
                 PlannedSource::Subquery(read) => plans.push(&read.plan),
                 PlannedSource::Measurement(scan) => {
-                    let time: TimeRange = time_range(plan.read.0, plan.read.1);
-                    let request = CatalogRequest {
+                    let time: TimeRange = time_range(plan.read_range.0, plan.read_range.1);
+                    let request = SchemaQuery {
                         shards: Vec::new(),
-                        measurements: Some(vec![scan.at.schema.measurement.clone()]),
+                        measurements: Some(vec![scan.measurement.schema.measurement.clone()]),
                         time,
                         series: scan.series.clone(),
-                        what: CatalogKind::Cost,
+                        kind: SchemaQueryKind::Cost,
                         limit: 0,
                         budget_bytes: context.control.limits().budget_bytes,
                     };
-                    let replies = source.catalog(&scan.at.place, &request).await?;
-                    if let Some(CatalogReply::Cost(found)) = merge_catalogs(replies, &Pace::new()).await {
-                        cost.series += found.series;
-                        cost.cached_values += found.cached_values;
-                        cost.files += found.files;
-                        cost.blocks += found.blocks;
-                        cost.block_bytes += found.block_bytes;
+                    let replies = source.query_schema(&scan.measurement.policy, &request).await?;
+                    if let Some(SchemaQueryReply::Cost(scan_cost)) =
+                        merge_schema_replies(replies, &YieldBudget::new()).await
+                    {
+                        cost.series += scan_cost.series;
+                        cost.cached_values += scan_cost.cached_values;
+                        cost.files += scan_cost.files;
+                        cost.blocks += scan_cost.blocks;
+                        cost.block_bytes += scan_cost.block_bytes;
                     }
-                    *shards += source.shard_count(&scan.at.place, time);
+                    *shards += source.shard_count(&scan.measurement.policy, time);
                 }
             }
         }
@@ -213,20 +218,20 @@ mod tests {
     use crate::Limits;
     use crate::conformance_tests::{resolved, write};
     use crate::control::Control;
-    use crate::result::{Cells, Collected};
+    use crate::result::{Cells, CollectingSink};
     use crate::source::memory::MemorySource;
 
     const LINES: &str = "m,h=a v=1,s=\"x\" 10\nm,h=a v=2 20\nm,h=b v=3,i=7i 30\nn,h=b v=4 10";
 
     /// Returns the title and lines of the result. The fake clock returns 0, 1, 3, 7, … microseconds.
-    fn told(statement: &str) -> (String, Vec<String>) {
+    fn run_explain(statement: &str) -> (String, Vec<String>) {
         let mut source = MemorySource::default();
         source.create_database("db");
         write(&mut source, "db", "", 1, LINES);
         source.files = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
         let Statement::Explain(explained) = resolved(statement) else { panic!("{statement}") };
         let context = Context { now: 1_000, control: Control::new(Limits::default()) };
-        let (time, mut sink) = (Counter::new(0), Collected::default());
+        let (time, mut sink) = (Counter::new(0), CollectingSink::default());
         let clock = || time.replace(2 * time.get() + 1_000);
         block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN succeeds");
         let [series] = sink.series.as_slice() else { panic!("one series") };
@@ -239,8 +244,9 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_tells_of_every_call_what_it_reads() {
-        let (title, lines) = told("EXPLAIN SELECT mean(v), max(i) + 1, mean(v) FROM m WHERE time >= 15");
+    fn plan_lists_the_reads_of_each_call() {
+        let (title, lines) =
+            run_explain("EXPLAIN SELECT mean(v), max(i) + 1, mean(v) FROM m WHERE time >= 15");
         assert_eq!(title, "QUERY PLAN");
         let read = [
             "NUMBER OF SHARDS: 1",
@@ -256,26 +262,26 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_names_the_fields_and_tags_that_come_along() {
-        let (_, lines) = told("EXPLAIN SELECT v, s, h FROM m WHERE h = 'a'");
+    fn plan_lists_auxiliary_fields_and_tags() {
+        let (_, lines) = run_explain("EXPLAIN SELECT v, s, h FROM m WHERE h = 'a'");
         assert_eq!(lines[..2], ["EXPRESSION: <nil>", "AUXILIARY FIELDS: h::tag, s::string, v::float"]);
         assert_eq!(lines[3..5], ["NUMBER OF SERIES: 1", "CACHED VALUES: 3"]);
-        let (_, lines) = told("EXPLAIN SELECT max(v), h FROM m");
+        let (_, lines) = run_explain("EXPLAIN SELECT max(v), h FROM m");
         assert_eq!(lines[..2], ["EXPRESSION: max(v::float)", "AUXILIARY FIELDS: h::tag"]);
     }
 
     #[test]
-    fn a_plan_shows_the_innermost_of_subqueries() {
+    fn plan_shows_the_innermost_subquery() {
         let (_, lines) =
-            told("EXPLAIN SELECT mean(x) FROM (SELECT max(v) AS x FROM (SELECT v FROM m) GROUP BY h)");
+            run_explain("EXPLAIN SELECT mean(x) FROM (SELECT max(v) AS x FROM (SELECT v FROM m) GROUP BY h)");
         assert_eq!(lines[0], "EXPRESSION: <nil>");
         assert_eq!(lines[1], "AUXILIARY FIELDS: v::float");
         assert_eq!(lines[3..5], ["NUMBER OF SERIES: 2", "CACHED VALUES: 5"]);
     }
 
     #[test]
-    fn an_estimate_adds_up_all_that_would_be_read() {
-        let (title, lines) = told("EXPLAIN ESTIMATE SELECT mean(v) FROM m, n");
+    fn estimate_sums_all_sources() {
+        let (title, lines) = run_explain("EXPLAIN ESTIMATE SELECT mean(v) FROM m, n");
         assert_eq!(title, "QUERY ESTIMATE");
         assert_eq!(
             lines,
@@ -289,17 +295,18 @@ mod tests {
                 "expected_time: 2.000000228s",
             ]
         );
-        let (_, of_both) = told("EXPLAIN ESTIMATE SELECT mean(v) FROM (SELECT v FROM m), (SELECT v FROM n)");
-        assert_eq!(of_both, lines);
+        let (_, with_subqueries) =
+            run_explain("EXPLAIN ESTIMATE SELECT mean(v) FROM (SELECT v FROM m), (SELECT v FROM n)");
+        assert_eq!(with_subqueries, lines);
     }
 
     #[test]
-    fn an_analysis_tells_what_a_query_took() {
-        let (title, lines) = told("EXPLAIN ANALYZE SELECT v FROM m GROUP BY h");
+    fn analyze_reports_timings_and_counts() {
+        let (title, lines) = run_explain("EXPLAIN ANALYZE SELECT v FROM m GROUP BY h");
         assert_eq!(title, "EXPLAIN ANALYZE");
-        let told_peak = lines.iter().position(|line| line.contains("peak_memory_bytes")).expect("a line");
+        let peak_line = lines.iter().position(|line| line.contains("peak_memory_bytes")).expect("a line");
         let mut others = lines.clone();
-        others.remove(told_peak);
+        others.remove(peak_line);
         assert_eq!(
             others,
             [
@@ -318,7 +325,7 @@ mod tests {
                 "    └── rows: 3",
             ]
         );
-        let (_, lines) = told("EXPLAIN ANALYZE SELECT mean(v) FROM m");
+        let (_, lines) = run_explain("EXPLAIN ANALYZE SELECT mean(v) FROM m");
         assert!(lines.contains(&"    ├── pushed_down: true".to_owned()));
         assert!(lines.contains(&"    └── rows: 1".to_owned()));
     }

@@ -7,16 +7,16 @@ use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
-use super::plan::rewrite::place_of;
+use super::plan::rewrite::resolve_policy;
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{Context, prepare};
-use super::source::{DataSource, Place};
+use super::source::{DataSource, PolicyName};
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
 pub struct PointRows<'a> {
-    pub place: &'a Place,
+    pub target: &'a PolicyName,
     pub measurement: &'a [u8],
     pub tags: &'a [(Vec<u8>, Vec<u8>)],
     pub times: &'a [i64],
@@ -51,13 +51,13 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     let Some(target) = &statement.target else {
         return Err(QueryError::statement("invalid measurement"));
     };
-    let place = place_of(source, &target.measurement)?;
+    let destination = resolve_policy(source, &target.measurement)?;
     let (plan, _) = prepare(source, statement, context).await?;
     let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut written = 0i64;
     while let Some(mut batch) = stream.next().await? {
-        let of_points = batch.columns.split_off(fields.len());
+        let tag_columns = batch.columns.split_off(fields.len());
         let measurement = match &target.measurement.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),
             _ => batch.series.name.clone(),
@@ -72,9 +72,9 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
         written += (0..batch.times.len())
             .filter(|row| batch.columns.iter().any(|column| column.is_present(*row)))
             .count() as i64;
-        for rows in runs(&of_points, batch.times.len()) {
+        for rows in runs(&tag_columns, batch.times.len()) {
             let mut tags = tags.clone();
-            for (name, column) in plan.point_tags.iter().zip(&of_points) {
+            for (name, column) in plan.point_tags.iter().zip(&tag_columns) {
                 if let Some(Value::String(value)) = column.get(rows.start) {
                     tags.push((name.clone().into_bytes(), value));
                 }
@@ -82,9 +82,15 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
             tags.sort();
             let columns: Vec<Column> =
                 batch.columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
-            let (place, measurement, times) = (&place, &measurement, &batch.times[rows]);
-            let points =
-                PointRows { place, measurement, tags: &tags, times, fields: &fields, columns: &columns };
+            let (destination, measurement, times) = (&destination, &measurement, &batch.times[rows]);
+            let points = PointRows {
+                target: destination,
+                measurement,
+                tags: &tags,
+                times,
+                fields: &fields,
+                columns: &columns,
+            };
             writer.write(points).await?;
         }
     }
@@ -99,15 +105,15 @@ mod tests {
 
     use super::*;
     use crate::conformance_tests::{resolved, write};
-    use crate::result::Collected;
+    use crate::result::CollectingSink;
     use crate::source::memory::MemorySource;
     use crate::{Control, Limits};
 
     /// Records the written points as strings.
     #[derive(Default)]
-    struct Kept(Vec<String>);
+    struct RecordingWriter(Vec<String>);
 
-    impl PointWriter for Kept {
+    impl PointWriter for RecordingWriter {
         async fn write(&mut self, rows: PointRows<'_>) -> Result<()> {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             for (row, time) in rows.times.iter().enumerate() {
@@ -128,7 +134,7 @@ mod tests {
 
     /// Recorded from influxd 1.6.7.
     #[test]
-    fn tags_that_top_names_are_tags_of_the_points_and_fields_it_names_are_not_written() {
+    fn top_writes_tag_arguments_but_not_field_arguments() {
         let mut source = MemorySource::default();
         source.create_database("db");
         let lines = "m,host=a,dc=x value=1,w=5 10\nm,host=a,dc=y value=7,w=6 20\n\
@@ -151,11 +157,11 @@ mod tests {
                 panic!("not a SELECT: {query}");
             };
             let context = Context { control: Control::new(Limits::default()), now: 100 };
-            let (mut kept, mut answer) = (Kept::default(), Collected::default());
-            block_on(select_into(&source, &select, &context, &mut kept, &mut answer))
+            let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
+            block_on(select_into(&source, &select, &context, &mut writer, &mut sink))
                 .expect("the query succeeds");
-            let shown = kept.0.join("|").replace("Float(", "").replace(".0)", "");
-            assert_eq!(shown, expected, "{query}");
+            let actual = writer.0.join("|").replace("Float(", "").replace(".0)", "");
+            assert_eq!(actual, expected, "{query}");
         }
     }
 }

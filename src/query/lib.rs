@@ -27,12 +27,12 @@ pub mod source;
 pub mod tag_filter;
 pub mod window;
 
-pub use control::{Control, End, Limits};
+pub use control::{CancelReason, Control, Limits};
 pub use error::QueryError;
 pub use reject::Reject;
 pub use result::{Cell, Cells, ResultSink, Series};
 pub use select::{Context, select};
-pub use source::{ChunkStream, DataSource, Place};
+pub use source::{ChunkStream, DataSource, PolicyName};
 
 #[cfg(test)]
 mod conformance_tests;

@@ -1,6 +1,6 @@
 //! A rejected line of line protocol, as `SHOW REJECTS` lists it.
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 
 /// A rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -15,4 +15,4 @@ pub struct Reject {
     pub line: String,
 }
 
-coded_struct!(Reject { time_ns, database, retention_policy, precision, sender, reason, line });
+binary_struct!(Reject { time_ns, database, retention_policy, precision, sender, reason, line });

@@ -72,7 +72,7 @@ impl Cells {
 
 /// How a chunked response is split into documents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Cut {
+pub enum ChunkSplit {
     /// Split at each series and after `chunk_size` rows.
     #[default]
     Rows,
@@ -94,7 +94,7 @@ pub struct Series {
     pub values: Vec<Cells>,
     /// The time zone in which timestamps are formatted. `None` means UTC.
     pub zone: Option<Zone>,
-    pub cut: Cut,
+    pub split: ChunkSplit,
 }
 
 impl Series {
@@ -113,7 +113,7 @@ impl Series {
             columns: columns.iter().map(|column| column.as_bytes().to_vec()).collect(),
             values: values.into_iter().map(Cells::Mixed).collect(),
             zone: None,
-            cut: Cut::Never,
+            split: ChunkSplit::Never,
         }
     }
 
@@ -148,9 +148,9 @@ pub trait ResultSink {
 
 /// A sink that discards all results.
 #[derive(Debug)]
-pub struct Unseen;
+pub struct DiscardSink;
 
-impl ResultSink for Unseen {
+impl ResultSink for DiscardSink {
     async fn series(&mut self, _: Series) -> Result<()> {
         Ok(())
     }
@@ -162,12 +162,12 @@ impl ResultSink for Unseen {
 
 /// A sink that collects all results in memory, for internal statements and tests.
 #[derive(Debug, Default)]
-pub struct Collected {
+pub struct CollectingSink {
     pub series: Vec<Series>,
     pub messages: Vec<(String, String)>,
 }
 
-impl ResultSink for Collected {
+impl ResultSink for CollectingSink {
     async fn series(&mut self, series: Series) -> Result<()> {
         self.series.push(series);
         Ok(())

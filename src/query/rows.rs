@@ -60,7 +60,7 @@ pub fn slice(column: &Column, rows: Range<usize>) -> Column {
 
 /// Appends a range of rows from another column, or nulls if the types differ.
 pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
-    let held = to.len();
+    let old_len = to.len();
     let added = rows.len();
     match (&mut to.data, &from.data) {
         (ColumnData::Float(to), ColumnData::Float(from)) => to.extend_from_slice(&from[rows.clone()]),
@@ -87,7 +87,7 @@ pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
             }
         }
         (to, Some(from)) => {
-            let to = to.get_or_insert_with(|| Bitmap::filled(held, true));
+            let to = to.get_or_insert_with(|| Bitmap::filled(old_len, true));
             for row in rows {
                 to.push(from.get(row));
             }

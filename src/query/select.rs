@@ -12,7 +12,7 @@ use super::plan::compile::compile;
 use super::plan::prune::prune_sources;
 use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
-use super::result::{Cell, Cells, Cut, ResultSink, Series};
+use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
 use super::rows::RowBatch;
 use super::source::DataSource;
 
@@ -33,14 +33,14 @@ pub async fn prepare<D: DataSource>(
     statement: &SelectStatement,
     context: &Context,
 ) -> Result<(Plan, String)> {
-    context.control.between_steps().await?;
+    context.control.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
-    context.control.between_steps().await?;
+    context.control.yield_if_due().await?;
     let time_name = compiled.time_name.clone();
     let limits = context.control.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
     let mut resolved = resolve(source, &limits, compiled).await?;
-    context.control.between_steps().await?;
+    context.control.yield_if_due().await?;
     let plan = match plan(&resolved, &context.control).await {
         Err(QueryError::UnsupportedType(_)) => {
             prune_sources(source, &mut resolved, &context.control).await?;
@@ -48,7 +48,7 @@ pub async fn prepare<D: DataSource>(
         }
         planned => planned?,
     };
-    context.control.between_steps().await?;
+    context.control.yield_if_due().await?;
     if let Some(interval) = interval
         && !is_raw
         && start > super::window::MIN_TIME
@@ -81,9 +81,9 @@ pub async fn select<D: DataSource, S: ResultSink>(
     context: &Context,
     sink: &mut S,
 ) -> Result<()> {
-    source.trust();
+    source.allow_cached_schema();
     if !run(source, statement, context, sink).await? {
-        context.control.begin_anew();
+        context.control.reset_usage();
         run(source, statement, context, sink).await?;
     }
     Ok(())
@@ -97,19 +97,19 @@ async fn run<D: DataSource, S: ResultSink>(
     sink: &mut S,
 ) -> Result<bool> {
     let (plan, time_name) = match prepare(source, statement, context).await {
-        Err(_) if !source.is_confirmed().await => return Ok(false),
+        Err(_) if !source.validate_cached_schema().await => return Ok(false),
         prepared => prepared?,
     };
     let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
     let columns = header(&plan, &time_name);
     let mut next = stream.next().await;
-    if !source.is_confirmed().await {
+    if !source.validate_cached_schema().await {
         return Ok(false);
     }
     while let Some(batch) = next? {
         let cells = batch.times.len() * columns.len();
-        sink.series(piece(&plan, &columns, batch)).await?;
-        context.control.spent(ENCODED_CELL_NS * cells as u64).await?;
+        sink.series(to_series(&plan, &columns, batch)).await?;
+        context.control.charge(ENCODED_CELL_NS * cells as u64).await?;
         next = stream.next().await;
     }
     Ok(true)
@@ -120,11 +120,11 @@ fn header(plan: &Plan, time_name: &str) -> Rc<[Vec<u8>]> {
     std::iter::once(time_name).chain(names).map(|name| name.as_bytes().to_vec()).collect()
 }
 
-fn piece(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
+fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
     let mut values = Vec::with_capacity(columns.len());
     values.push(Cells::Times(batch.times));
     let columns_out = batch.columns.into_iter().zip(&plan.outputs);
-    values.extend(columns_out.map(|(column, output)| shown(column, output, plan.fill)));
+    values.extend(columns_out.map(|(column, output)| to_cells(column, output, plan.fill)));
     Series {
         name: batch.series.name.clone(),
         tags: plan
@@ -136,21 +136,21 @@ fn piece(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
         columns: columns.clone(),
         values,
         zone: plan.windows.zone,
-        cut: Cut::Rows,
+        split: ChunkSplit::Rows,
     }
 }
 
 /// Converts a column to cells. A numeric fill also replaces the nulls in string and boolean columns, which
 /// then have mixed types.
-fn shown(column: Column, output: &Output, fill: Fill) -> Cells {
+fn to_cells(column: Column, output: &Output, fill: Fill) -> Cells {
     let number = match fill {
         Fill::Integer(number) => Cell::Integer(number),
         Fill::Number(number) => Cell::Float(number),
         _ => return Cells::Typed(column),
     };
     let is_plain = matches!(output, Output::Call(_) | Output::Aux(_));
-    let is_text = matches!(column.field_type(), FieldType::String | FieldType::Boolean);
-    if !is_plain || !is_text || column.present.is_none() {
+    let is_non_numeric = matches!(column.field_type(), FieldType::String | FieldType::Boolean);
+    if !is_plain || !is_non_numeric || column.present.is_none() {
         return Cells::Typed(column);
     }
     let column = Cells::Typed(column);

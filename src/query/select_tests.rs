@@ -7,11 +7,11 @@ use futures_lite::future::{block_on, or, poll_once};
 use serde_json::json;
 use tidemark_influxql::{Statement, parse_query};
 
-use super::conformance_tests::{answer, resolved, write};
-use super::control::End;
+use super::conformance_tests::{resolved, run_statements, write};
+use super::control::CancelReason;
 use super::error::QueryError;
 use super::exec::SelectStream;
-use super::result::{Cell, Cells, Collected, Series};
+use super::result::{Cell, Cells, CollectingSink, Series};
 use super::select::prepare;
 use super::source::memory::MemorySource;
 use super::{Context, Control, Limits, select};
@@ -27,24 +27,24 @@ fn source(default: &str, other: &str) -> MemorySource {
     source
 }
 
-fn ask(source: &MemorySource, query: &str) -> String {
+fn query_json(source: &MemorySource, query: &str) -> String {
     let entry = json!({"params": {"db": ["db"], "epoch": ["s"]}});
     let statements = parse_query(query, &Default::default()).expect("parses").statements;
-    answer(source, &statements, &entry).expect("a SELECT without INTO").trim().to_owned()
+    run_statements(source, &statements, &entry).expect("a SELECT without INTO").trim().to_owned()
 }
 
 /// Returns the JSON `values` of the result's only series, without the closing brackets.
 fn values(source: &MemorySource, query: &str) -> String {
-    let text = ask(source, query);
+    let text = query_json(source, query);
     let values = text.split_once("\"values\":").map_or(text.as_str(), |(_, values)| values);
     values.trim_end_matches(['}', ']']).to_owned()
 }
 
 #[test]
-fn windows_without_a_percentile_end_the_answer_when_there_are_too_many_in_a_row() {
+fn consecutive_percentile_holes_end_the_result() {
     // Each word is a series and each letter a window: V has a percentile, E has too few points for one, and N
     // has no points. In the expected output, `-` marks a null.
-    for (series, rest, shown) in [
+    for (series, rest, expected) in [
         ("VEV", "fill(none)", "s0:0,2"),
         ("VEEV", "fill(none)", "s0:0"),
         ("EV", "fill(none)", ""),
@@ -59,15 +59,17 @@ fn windows_without_a_percentile_end_the_answer_when_there_are_too_many_in_a_row(
         let mut lines = String::new();
         for (at, windows) in series.split(' ').enumerate() {
             for (window, kind) in windows.bytes().enumerate() {
-                let points =
-                    [(b'V', 10), (b'E', 1)].iter().find(|(of, _)| *of == kind).map_or(0, |found| found.1);
+                let points = [(b'V', 10), (b'E', 1)]
+                    .iter()
+                    .find(|(letter, _)| *letter == kind)
+                    .map_or(0, |actual| actual.1);
                 (0..points).for_each(|point| {
                     lines += &format!("m,t=s{at} v={point} {}\n", window * 100 + point);
                 });
             }
         }
         let end = series.split(' ').next().map_or(0, str::len) * 100;
-        let text = ask(
+        let text = query_json(
             &source(&lines, ""),
             &format!(
                 "SELECT percentile(v, 10) FROM m WHERE time >= 0s AND time < {end}s \
@@ -82,8 +84,8 @@ fn windows_without_a_percentile_end_the_answer_when_there_are_too_many_in_a_row(
             });
             format!("{}:{}", one["tags"]["t"].as_str().expect("a tag"), all.collect::<Vec<_>>().join(","))
         };
-        let found = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
-        assert_eq!(found.collect::<Vec<_>>().join(" "), shown, "{series} {rest}");
+        let actual = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
+        assert_eq!(actual.collect::<Vec<_>>().join(" "), expected, "{series} {rest}");
     }
 }
 
@@ -95,7 +97,7 @@ fn two_policies() -> MemorySource {
 }
 
 #[test]
-fn rows_of_equal_times_of_several_sources_come_as_the_heap_has_them() {
+fn ties_across_sources_follow_heap_order() {
     let source = two_policies();
     for (query, expected) in [
         ("SELECT v FROM other.m, m", "[[10,15],[10,2],[20,12],[20,3],[30,13],[30,4],[40,14"),
@@ -117,7 +119,7 @@ fn rows_of_equal_times_of_several_sources_come_as_the_heap_has_them() {
 }
 
 #[test]
-fn calls_of_a_certain_type_are_filled_even_if_there_is_nothing_to_read() {
+fn typed_calls_on_missing_fields_are_filled() {
     let source = two_policies();
     let calls = "mean(nothing), count(nothing) + 1, last(nothing), derivative(last(nothing)), mean(v)";
     let rest = "FROM m WHERE time >= 0s AND time < 40s GROUP BY time(20s)";
@@ -127,20 +129,20 @@ fn calls_of_a_certain_type_are_filled_even_if_there_is_nothing_to_read() {
 }
 
 #[test]
-fn a_wildcard_stands_for_tags_of_measurements_that_are_in_other_policies_only() {
+fn wildcard_includes_tags_from_other_retention_policies() {
     let source = two_policies();
-    let text = ask(&source, "SELECT * FROM other.m, other.only");
+    let text = query_json(&source, "SELECT * FROM other.m, other.only");
     assert!(text.contains(r#""columns":["time","host","s","v"]"#), "{text}");
-    let text = ask(&source, "SELECT sum(v) FROM other.m, other.only GROUP BY *");
+    let text = query_json(&source, "SELECT sum(v) FROM other.m, other.only GROUP BY *");
     assert!(text.contains(r#""tags":{"host":""}"#), "{text}");
 }
 
 #[test]
-fn a_name_that_is_a_field_elsewhere_in_the_database_is_no_tag() {
+fn field_of_another_policy_is_not_treated_as_a_tag() {
     let source = two_policies();
     let nothing = r#"{"results":[{"statement_id":0}]}"#;
-    assert_eq!(ask(&source, "SELECT v FROM other.n WHERE text = ''"), nothing);
-    assert_eq!(ask(&source, "SELECT v FROM other.n WHERE text != 'y'"), nothing);
+    assert_eq!(query_json(&source, "SELECT v FROM other.n WHERE text = ''"), nothing);
+    assert_eq!(query_json(&source, "SELECT v FROM other.n WHERE text != 'y'"), nothing);
     assert_eq!(values(&source, "SELECT v FROM other.n WHERE nothing = ''"), "[[10,6");
 }
 
@@ -156,7 +158,7 @@ fn shared_times() -> MemorySource {
 }
 
 #[test]
-fn every_call_meets_equal_times_in_the_order_of_its_own_fields_rows() {
+fn each_call_orders_ties_by_its_own_field() {
     let source = shared_times();
     for (query, expected) in [
         (
@@ -178,7 +180,7 @@ fn every_call_meets_equal_times_in_the_order_of_its_own_fields_rows() {
 }
 
 #[test]
-fn first_and_last_of_a_whole_range_are_the_better_of_the_two_rows_on_top_of_the_heap() {
+fn first_and_last_pick_from_the_top_two_heap_rows() {
     let source = shared_times();
     for (query, expected) in [
         ("SELECT first(v) FROM t", "[[10,9"),
@@ -191,13 +193,13 @@ fn first_and_last_of_a_whole_range_are_the_better_of_the_two_rows_on_top_of_the_
     ] {
         assert_eq!(values(&source, query), expected, "{query}");
     }
-    let text = ask(&source, "SELECT last(v) FROM t GROUP BY r ORDER BY time DESC");
+    let text = query_json(&source, "SELECT last(v) FROM t GROUP BY r ORDER BY time DESC");
     assert!(text.contains(r#""tags":{"r":"y"},"columns":["time","last"],"values":[[30,2]]},{"#), "{text}");
     assert!(text.contains(r#""tags":{"r":"x"},"columns":["time","last"],"values":[[30,6]]}]"#), "{text}");
 }
 
 #[test]
-fn a_subquery_of_plain_rows_gives_all_series_of_an_outer_tag_set_in_the_order_of_one_heap() {
+fn raw_subquery_merges_an_outer_tag_set_in_one_heap() {
     let source = shared_times();
     for (query, expected) in [
         (
@@ -216,7 +218,7 @@ fn a_subquery_of_plain_rows_gives_all_series_of_an_outer_tag_set_in_the_order_of
 }
 
 #[test]
-fn a_column_that_is_nowhere_ends_the_comparison_of_rows_and_is_filled_with_numbers() {
+fn missing_column_stops_tie_breaking_and_is_filled() {
     let source = shared_times();
     for (query, expected) in [
         (
@@ -231,7 +233,7 @@ fn a_column_that_is_nowhere_ends_the_comparison_of_rows_and_is_filled_with_numbe
 }
 
 #[test]
-fn an_empty_window_of_an_inner_call_ends_its_answer_beside_other_calls_too() {
+fn hole_ends_a_nested_call_despite_sibling_calls() {
     // The first window has too few points for the percentile.
     let lines: String = (0..30).map(|at| format!("p v={at},w={at} {}\n", 10 + at * 3)).collect();
     let source = source(&lines, "");
@@ -243,7 +245,7 @@ fn an_empty_window_of_an_inner_call_ends_its_answer_beside_other_calls_too() {
 }
 
 #[test]
-fn a_call_without_a_value_in_the_windows_of_a_limit_is_filled_if_it_has_one_later() {
+fn call_with_values_only_beyond_the_limit_is_filled() {
     let source = source("m v=1 10\nm v=2 20\nm v=3 30\nm w=4 40", "");
     let rest = "FROM m WHERE time >= 10s AND time < 60s GROUP BY time(10s)";
     let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {rest} LIMIT 2"));
@@ -255,7 +257,7 @@ fn a_call_without_a_value_in_the_windows_of_a_limit_is_filled_if_it_has_one_late
 }
 
 #[test]
-fn windows_without_a_percentile_put_off_its_column_beside_other_calls() {
+fn percentile_holes_delay_its_column_among_sibling_calls() {
     // Eight windows; those before the last have too few points for the percentile.
     let lines: String = (0..7)
         .map(|window| format!("m v={window},w=1 {}\n", window * 10))
@@ -272,15 +274,15 @@ fn windows_without_a_percentile_put_off_its_column_beside_other_calls() {
 }
 
 /// Returns the tags, timestamps and first value column of each chunk, and the number of points read.
-fn pieces(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
+fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits::default());
     let context = Context { now: 0, control: control.clone() };
-    let mut collected = Collected::default();
+    let mut collected = CollectingSink::default();
     block_on(select(source, &statement, &context, &mut collected)).expect("the query succeeds");
-    let piece = |series: Series| {
+    let chunk = |series: Series| {
         let [Cells::Times(times), values, ..] = series.values.as_slice() else { panic!("times come first") };
-        let shown = (0..times.len()).map(|row| match values.get(row) {
+        let formatted = (0..times.len()).map(|row| match values.get(row) {
             Cell::Float(value) => value.to_string(),
             Cell::Integer(value) => value.to_string(),
             other => format!("{other:?}"),
@@ -289,38 +291,38 @@ fn pieces(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<Str
         (
             tags.collect::<Vec<_>>().join(","),
             times.iter().map(|time| time / SECOND).collect(),
-            shown.collect(),
+            formatted.collect(),
         )
     };
-    (collected.series.into_iter().map(piece).collect(), control.points())
+    (collected.series.into_iter().map(chunk).collect(), control.points())
 }
 
 #[test]
-fn a_long_answer_comes_in_pieces_that_have_all_its_rows_in_order() {
+fn long_result_is_split_into_ordered_chunks() {
     let source = source("m v=1 0\nm v=2 2047\nm v=3 2048\nm v=4 8191\nm v=5 8192\nm v=6 19999", "");
     let rest = "FROM m WHERE time >= 0s AND time < 20000s GROUP BY time(1s) fill(0)";
     // Chunks have fewer rows when there are more columns.
     for (calls, lengths) in [(1, vec![8_192, 8_192, 3_616]), (31, [vec![2_048; 9], vec![1_568]].concat())] {
         let calls = vec!["sum(v)"; calls].join(", ");
-        let (pieces, _) = pieces(&source, &format!("SELECT {calls} {rest}"));
-        assert_eq!(pieces.iter().map(|piece| piece.1.len()).collect::<Vec<_>>(), lengths);
-        let times = pieces.iter().flat_map(|piece| &piece.1).copied();
+        let (chunks, _) = query_chunks(&source, &format!("SELECT {calls} {rest}"));
+        assert_eq!(chunks.iter().map(|chunk| chunk.1.len()).collect::<Vec<_>>(), lengths);
+        let times = chunks.iter().flat_map(|chunk| &chunk.1).copied();
         assert!(times.eq(0..20_000));
-        let rows = pieces.iter().flat_map(|(_, times, values)| times.iter().zip(values));
-        let there: Vec<_> = rows.filter(|(_, value)| *value != "0").collect();
+        let rows = chunks.iter().flat_map(|(_, times, values)| times.iter().zip(values));
+        let non_zero: Vec<_> = rows.filter(|(_, value)| *value != "0").collect();
         let want = [(0, "1"), (2_047, "2"), (2_048, "3"), (8_191, "4"), (8_192, "5"), (19_999, "6")];
-        assert!(there.into_iter().map(|(time, value)| (*time, value.as_str())).eq(want));
+        assert!(non_zero.into_iter().map(|(time, value)| (*time, value.as_str())).eq(want));
     }
 }
 
 #[test]
-fn limit_and_offset_count_over_the_chunks_of_each_series() {
+fn limit_and_offset_span_the_chunks_of_each_series() {
     // Chunks have seven rows.
     let line = |at: i64| format!("m,h=a v={at} {at}\nm,h=b v={} {at}\n", 100 + at);
     let source = source(&(0..40).map(line).collect::<String>(), "");
     let rows = |query: &str| {
         let mut all: Vec<(String, String)> = Vec::new();
-        for (tags, times, values) in pieces(&source, query).0 {
+        for (tags, times, values) in query_chunks(&source, query).0 {
             let rows = times.iter().zip(values).map(|(time, value)| format!("{time}:{value}"));
             let rows = rows.collect::<Vec<_>>().join(" ");
             match all.last_mut().filter(|last| last.0 == tags) {
@@ -336,14 +338,14 @@ fn limit_and_offset_count_over_the_chunks_of_each_series() {
         (host.to_owned(), rows.collect::<Vec<_>>().join(" "))
     };
     let both = |first, step| {
-        let plain = |more: i64| move |time| time + more;
+        let plain = |offset: i64| move |time| time + offset;
         [series("a", first, step, &plain(0)), series("b", first, step, &plain(100))]
     };
     let limited = "GROUP BY h LIMIT 10 OFFSET 9";
     assert_eq!(rows(&format!("SELECT v FROM m {limited}")), both(9, 1));
     let backwards: Vec<_> = both(30, -1).into_iter().rev().collect();
     assert_eq!(rows("SELECT v FROM m GROUP BY h ORDER BY time DESC LIMIT 10 OFFSET 9"), backwards);
-    let sums = |more: i64| move |time: i64| time * (time + 1) / 2 + more * (time + 1);
+    let sums = |offset: i64| move |time: i64| time * (time + 1) / 2 + offset * (time + 1);
     assert_eq!(
         rows(&format!("SELECT cumulative_sum(v) FROM m {limited}")),
         [series("a", 9, 1, &sums(0)), series("b", 9, 1, &sums(100))]
@@ -356,20 +358,22 @@ fn limit_and_offset_count_over_the_chunks_of_each_series() {
 }
 
 #[test]
-fn nothing_is_read_beyond_the_limit_of_the_only_series() {
+fn limit_stops_the_scan_of_a_single_series() {
     let source = source(&(0..700).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
-    let read = |query: &str| pieces(&source, query).1;
+    let read = |query: &str| query_chunks(&source, query).1;
     assert!(read("SELECT v FROM m LIMIT 3") <= 14);
     assert_eq!(read("SELECT v FROM m"), 700);
 }
 
 #[test]
-fn the_inner_series_of_each_outer_one_are_gathered_apart() {
+fn inner_series_are_regrouped_per_outer_series() {
     let source = shared_times();
     let sums = |rest: &str| {
-        let (pieces, _) =
-            pieces(&source, &format!("SELECT sum(x) FROM (SELECT max(v) AS x FROM t GROUP BY h, r) {rest}"));
-        pieces.into_iter().map(|(tags, _, values)| format!("{tags}={}", values.join(" "))).collect::<Vec<_>>()
+        let (chunks, _) = query_chunks(
+            &source,
+            &format!("SELECT sum(x) FROM (SELECT max(v) AS x FROM t GROUP BY h, r) {rest}"),
+        );
+        chunks.into_iter().map(|(tags, _, values)| format!("{tags}={}", values.join(" "))).collect::<Vec<_>>()
     };
     // The maximums of a, b, c and d are 4, 8, 5 and 9. a and b have `r=x`; c and d have `r=y`.
     assert_eq!(sums(""), ["=26"]);
@@ -378,14 +382,14 @@ fn the_inner_series_of_each_outer_one_are_gathered_apart() {
 }
 
 /// Returns whether a statement is planned without yielding.
-fn is_planned_at_once(source: &MemorySource, query: &str) -> bool {
+fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let context = Context { now: 0, control: Control::new(Limits::default()) };
     block_on(poll_once(prepare(source, &statement, &context))).is_some()
 }
 
 #[test]
-fn planning_gives_way_where_a_wildcard_stands_for_thousands_of_fields() {
+fn planning_yields_when_a_wildcard_matches_many_fields() {
     let fields: Vec<String> = (0..3_000).map(|at| format!("f{at}=1")).collect();
     let source = source(&format!("narrow v=1 1\nwide,host=a {} 1\n", fields.join(",")), "");
     for (query, at_once) in [
@@ -395,18 +399,18 @@ fn planning_gives_way_where_a_wildcard_stands_for_thousands_of_fields() {
         ("SELECT mean(*) FROM wide GROUP BY *", false),
         ("SELECT max(f7) FROM (SELECT * FROM wide)", false),
     ] {
-        assert_eq!(is_planned_at_once(&source, query), at_once, "{query}");
+        assert_eq!(plans_without_yielding(&source, query), at_once, "{query}");
     }
 }
 
 /// Polls a future to completion and returns the number of polls and its output.
-fn polled<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize, T) {
+fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize, T) {
     (1..).find_map(|polls| Some((polls, block_on(poll_once(future.as_mut()))?))).expect("a result")
 }
 
 /// Each open source may hold a thousand rows and buffers that belong to other cores.
 #[test]
-fn a_query_of_many_sources_that_fails_or_is_ended_while_it_waits_lets_go_of_them_in_steps() {
+fn canceled_query_closes_its_sources_incrementally() {
     let source = source("m v=1 10", "");
     let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
     let Statement::Select(statement) = resolved(&text) else { panic!("a SELECT") };
@@ -421,22 +425,22 @@ fn a_query_of_many_sources_that_fails_or_is_ended_while_it_waits_lets_go_of_them
             assert!(block_on(stream.next()).is_ok_and(|batch| batch.is_some()), "all are open");
         }
         // Race against cancellation, as statement execution does. The race must not cut the cleanup short.
-        let mut ending = pin!(or(stream.next(), async { Err(control.ended().await) }));
+        let mut running = pin!(or(stream.next(), async { Err(control.canceled().await) }));
         if is_waiting {
             for _ in 0..10_000 {
-                assert!(block_on(poll_once(ending.as_mut())).is_none(), "half of them are open");
+                assert!(block_on(poll_once(running.as_mut())).is_none(), "half of them are open");
             }
         }
-        control.end(End::Killed);
-        let (steps, end) = polled(ending);
-        assert_eq!(end.err(), Some(QueryError::Killed));
+        control.cancel(CancelReason::Killed);
+        let (steps, result) = poll_to_completion(running);
+        assert_eq!(result.err(), Some(QueryError::Killed));
         assert!(steps > 20, "{steps} steps, waiting: {is_waiting}");
     }
 }
 
 /// Recorded from influxd 1.6.7.
 #[test]
-fn a_condition_outside_a_subquery_knows_tags_that_either_groups_by_and_takes_all_else_for_the_empty_text() {
+fn outer_condition_sees_only_grouped_tags() {
     let source = source("cpu,host=a v=1 0\ncpu,host=b v=5 0\ncpu,host=a v=3 60\ncpu,host=b v=9 60", "");
     for (query, expected) in [
         ("SELECT mean(m) FROM (SELECT max(v) AS m FROM cpu) WHERE host = 'a' GROUP BY host", "[[0,3"),
@@ -455,7 +459,7 @@ fn a_condition_outside_a_subquery_knows_tags_that_either_groups_by_and_takes_all
 
 /// Recorded from influxd 1.6.7.
 #[test]
-fn two_tags_are_equal_where_a_series_has_both_with_one_value() {
+fn tags_are_equal_if_both_are_present_with_the_same_value() {
     let source = source("door,room=hall v=1 0\ndoor v=2 60\ndoor,room=x,wing=x v=3 70", "");
     for (condition, expected) in [
         ("room = \"hall\"", "{\"results\":[{\"statement_id\":0"),
@@ -474,7 +478,7 @@ fn two_tags_are_equal_where_a_series_has_both_with_one_value() {
 
 /// Recorded from influxd 1.6.7.
 #[test]
-fn neighbouring_rows_of_a_filled_subquery_become_one_row_of_their_window() {
+fn adjacent_filled_subquery_rows_merge_into_one_window() {
     let source = source("w,unit=x v=1 20\nw,unit=x v=2 80\nw,unit=y v=10 20\nw,unit=y v=20 80", "");
     for (call, fill, expected) in [
         ("sum", "linear", "[[20,11],[80,22"),
@@ -489,7 +493,7 @@ fn neighbouring_rows_of_a_filled_subquery_become_one_row_of_their_window() {
 }
 
 #[test]
-fn windows_that_a_limit_leaves_out_are_not_made() {
+fn windows_beyond_the_limit_are_not_generated() {
     let source = source("w v=1 30\nw v=2 1600000000", "");
     for (query, expected) in [
         ("SELECT mean(v) FROM w GROUP BY time(10s) LIMIT 3", "[[30,1],[40,null],[50,null"),
@@ -501,7 +505,7 @@ fn windows_that_a_limit_leaves_out_are_not_made() {
 }
 
 #[test]
-fn of_a_selector_with_other_columns_only_rows_of_its_points_are_read() {
+fn selector_with_aux_columns_reads_only_selected_rows() {
     let mut lines = String::new();
     for (host, peak) in [("a", 40), ("b", 70), ("c", 70)] {
         for at in 0..100 {
@@ -518,9 +522,9 @@ fn of_a_selector_with_other_columns_only_rows_of_its_points_are_read() {
         ("SELECT min(v), s FROM t WHERE v > 3 AND time > 20s", "[[24,4,\"a24\"", 3),
         ("SELECT max(v), s FROM t WHERE v > 1000", "{\"results\":[{\"statement_id\":0", 0),
     ] {
-        let found = values(&source, query);
-        assert!(found.starts_with(expected), "{query}: {found}");
-        let (_, read) = pieces(&source, query);
+        let actual = values(&source, query);
+        assert!(actual.starts_with(expected), "{query}: {actual}");
+        let (_, read) = query_chunks(&source, query);
         assert!(read <= read_max, "{query}: {read} points were read");
     }
 }
@@ -556,7 +560,7 @@ fn a_call_on_strings_fails_only_if_a_series_is_selected() {
         "SELECT mean(state) FROM (SELECT state FROM job WHERE host = 'b')",
     ] {
         assert_eq!(values(&source, query), EMPTY, "{query}");
-        assert!(ask(&source, &query.replace("'b'", "'a'")).contains("unsupported m"), "{query}");
+        assert!(query_json(&source, &query.replace("'b'", "'a'")).contains("unsupported m"), "{query}");
     }
 }
 
@@ -582,14 +586,14 @@ fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Ce
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
     let context = Context { now: 0, control };
-    let mut collected = Collected::default();
+    let mut collected = CollectingSink::default();
     block_on(select(source, &statement, &context, &mut collected))?;
     let cells = |series: &Series| (0..series.rows()).map(|row| series.values[1].get(row)).collect::<Vec<_>>();
     Ok(collected.series.iter().flat_map(cells).collect())
 }
 
 #[test]
-fn limit_bounds_the_windows_behind_a_transformation() {
+fn limit_bounds_the_fill_under_a_transformation() {
     let source = source("m v=1 1000\nm v=4 1002\nm v=2 1003\nm v=9 1007\nm v=5 1008\nm v=6 1009", "");
     for call in [
         "derivative(mean(v))",
@@ -623,7 +627,7 @@ fn limit_bounds_the_windows_behind_a_transformation() {
 }
 
 #[test]
-fn windows_without_values_cost_a_transformation_nothing() {
+fn transformation_skips_null_windows() {
     let source = source("m v=1 1000\nm v=4 1001", "");
     let rest = "FROM m WHERE time > -1000w AND time < 1000w GROUP BY time(1s)";
     for page in ["", "fill(linear)", "fill(previous) LIMIT 1"] {
@@ -635,13 +639,13 @@ fn windows_without_values_cost_a_transformation_nothing() {
 }
 
 #[test]
-fn limit_ends_the_scan_behind_transformations_of_fields() {
+fn limit_stops_the_scan_under_raw_transformations() {
     let lines: String = (0..20_000).map(|at| format!("m v={at},w={at} {at}\n")).collect();
     let source = source(&lines, "");
     for calls in ["difference(v)", "difference(v), cumulative_sum(w)"] {
         let query = format!("SELECT {calls} FROM m LIMIT 2 OFFSET 1");
-        let (pieces, read) = pieces(&source, &query);
-        assert_eq!(pieces.iter().flat_map(|(_, _, values)| values).filter(|value| *value == "1").count(), 2);
+        let (chunks, read) = query_chunks(&source, &query);
+        assert_eq!(chunks.iter().flat_map(|(_, _, values)| values).filter(|value| *value == "1").count(), 2);
         assert!(read < 10_000, "{query}: {read} points were read");
     }
 }
@@ -650,8 +654,8 @@ fn limit_ends_the_scan_behind_transformations_of_fields() {
 fn limit_counts_each_measurement_of_a_subquery() {
     let source = source("a v=1 1\na v=2 2\na v=3 3\nb v=4 1\nb v=6 2\nb v=8 3", "");
     for (field, expected) in [("v", ["1", "4"]), ("difference(v)", ["1", "2"])] {
-        let (pieces, _) = pieces(&source, &format!("SELECT {field} FROM (SELECT v FROM a, b) LIMIT 1"));
-        assert_eq!(pieces.into_iter().flat_map(|(_, _, values)| values).collect::<Vec<_>>(), expected);
+        let (chunks, _) = query_chunks(&source, &format!("SELECT {field} FROM (SELECT v FROM a, b) LIMIT 1"));
+        assert_eq!(chunks.into_iter().flat_map(|(_, _, values)| values).collect::<Vec<_>>(), expected);
     }
 }
 
@@ -685,7 +689,7 @@ fn an_outer_limit_bounds_the_fill_of_a_subquery() {
                 ("DESC", "time >= 990s AND time < 1012s", "time >= -1000w AND time < 1012s"),
             ] {
                 let all = format!("{} ORDER BY time {order}", outer.replace("INNER", inner));
-                let reference = ask(&source, &all.replace("RANGE", short));
+                let reference = query_json(&source, &all.replace("RANGE", short));
                 let json: serde_json::Value = serde_json::from_str(&reference).expect("JSON");
                 let series = json["results"][0]["series"].as_array().expect(&reference).iter();
                 let rows =
@@ -705,7 +709,7 @@ fn an_outer_limit_bounds_the_fill_of_a_subquery() {
 }
 
 #[test]
-fn an_outer_limit_that_needs_too_many_windows_is_refused() {
+fn outer_limit_that_needs_too_many_windows_is_rejected() {
     let source = source("m v=1 1000\nm v=4 900000", "");
     let inner = "(SELECT mean(v) AS x FROM m WHERE time >= 0s AND time < 1000w GROUP BY time(1s) fill(0))";
     for query in [
@@ -713,19 +717,19 @@ fn an_outer_limit_that_needs_too_many_windows_is_refused() {
         format!("SELECT sum(x) FROM {inner} LIMIT 1"),
         format!("SELECT x FROM {inner} LIMIT 1000000"),
     ] {
-        let found = values_within_a_mebibyte(&source, &query);
-        assert!(matches!(found, Err(QueryError::Memory { .. })), "{query}: {found:?}");
+        let actual = values_within_a_mebibyte(&source, &query);
+        assert!(matches!(actual, Err(QueryError::Memory { .. })), "{query}: {actual:?}");
     }
 }
 
 #[test]
-fn an_outer_limit_does_not_change_what_top_reads() {
+fn outer_limit_does_not_cap_the_input_of_top() {
     let source = source(&(0..20).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
     assert_eq!(values(&source, "SELECT * FROM (SELECT top(v, 2) FROM m) LIMIT 1"), "[[18,18");
 }
 
 #[test]
-fn a_math_function_of_anything_but_a_number_is_null() {
+fn math_function_of_a_non_number_is_null() {
     let source = source("m,host=a i=1i,b=true,s=\"x\" 1", "");
     for (query, expected) in [
         ("SELECT abs(host) FROM m", EMPTY),
@@ -737,6 +741,6 @@ fn a_math_function_of_anything_but_a_number_is_null() {
     ] {
         assert_eq!(values(&source, query), expected, "{query}");
     }
-    let text = ask(&source, "SELECT abs(host) + 1, i FROM m");
+    let text = query_json(&source, "SELECT abs(host) + 1, i FROM m");
     assert!(text.contains("type error: abs(host::tag) + 1: incompatible types: tag and integer"), "{text}");
 }

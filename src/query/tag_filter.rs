@@ -25,8 +25,8 @@ pub fn tag_filter(condition: &Expr, is_field: &dyn Fn(&str) -> bool) -> Result<T
 }
 
 fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFilter> {
-    refuse_calls(&binary.left)?;
-    refuse_calls(&binary.right)?;
+    reject_calls(&binary.left)?;
+    reject_calls(&binary.right)?;
     let (var, value) = match (binary.left.unparenthesized(), binary.right.unparenthesized()) {
         (Expr::VarRef(var), value) | (value, Expr::VarRef(var)) => (var, value),
         _ => return Err(QueryError::statement("invalid tag comparison operator")),
@@ -43,33 +43,33 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     Ok(match value {
         Expr::String(value) if negated => TagFilter::NotEqual { name, value: value.as_bytes().to_vec() },
         Expr::String(value) => TagFilter::Equal { name, value: value.as_bytes().to_vec() },
-        Expr::Regex(regex) => matching(regex, name, negated),
+        Expr::Regex(regex) => regex_filter(regex, name, negated),
         // InfluxDB's index does not compare the values. `a = b` selects the series that have both tags, and
         // `a != b` those that have only the first.
         Expr::VarRef(other) if !is_field(&other.name) => {
             let has = |name| TagFilter::NotEqual { name, value: Vec::new() };
-            let lacks = |name| TagFilter::Equal { name, value: Vec::new() };
+            let is_missing = |name| TagFilter::Equal { name, value: Vec::new() };
             let other = other.name.as_bytes().to_vec();
-            TagFilter::And(vec![has(name), if negated { lacks(other) } else { has(other) }])
+            TagFilter::And(vec![has(name), if negated { is_missing(other) } else { has(other) }])
         }
         _ => TagFilter::Constant(true),
     })
 }
 
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
-pub fn matching(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
-    let Some(texts) = regex.texts() else {
+pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
+    let Some(literals) = regex.literals() else {
         let pattern = regex.translated();
         return match negated {
             false => TagFilter::Matches { name, pattern },
             true => TagFilter::NotMatches { name, pattern },
         };
     };
-    let is = |text: String| match (name.clone(), text.into_bytes()) {
+    let literal_filter = |text: String| match (name.clone(), text.into_bytes()) {
         (name, value) if negated => TagFilter::NotEqual { name, value },
         (name, value) => TagFilter::Equal { name, value },
     };
-    let mut parts: Vec<TagFilter> = texts.into_iter().map(is).collect();
+    let mut parts: Vec<TagFilter> = literals.into_iter().map(literal_filter).collect();
     match parts.pop() {
         Some(part) if parts.is_empty() => part,
         part => {
@@ -79,7 +79,7 @@ pub fn matching(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
     }
 }
 
-fn refuse_calls(expr: &Expr) -> Result<()> {
+fn reject_calls(expr: &Expr) -> Result<()> {
     let mut call = None;
     expr.walk(&mut |expr| {
         if let Expr::Call(found) = expr {
@@ -93,7 +93,7 @@ fn refuse_calls(expr: &Expr) -> Result<()> {
 }
 
 /// Fails if the condition compares two names, for statements in which InfluxDB compares their values.
-pub fn refuse_compared_names(condition: &Expr) -> Result<()> {
+pub fn reject_compared_names(condition: &Expr) -> Result<()> {
     let mut found = None;
     condition.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_of_tags_is_refused() {
+    fn invalid_tag_conditions_are_rejected() {
         for (text, want) in [
             ("a > 'x'", "invalid tag comparison operator"),
             ("kind > 5", "invalid tag comparison operator"),

@@ -35,13 +35,13 @@ impl Windows {
         };
         let time = time.saturating_sub(offset);
         let zone = self.zone_offset(time);
-        let into = (time.saturating_add(zone)).rem_euclid(every);
-        let mut start = if MIN_TIME.saturating_add(into) >= time { MIN_TIME } else { time - into };
+        let elapsed = (time.saturating_add(zone)).rem_euclid(every);
+        let mut start = if MIN_TIME.saturating_add(elapsed) >= time { MIN_TIME } else { time - elapsed };
         start = start.saturating_add(offset);
         if self.zone.is_some() {
             start = start.saturating_add(self.correction(zone, start, every));
         }
-        let rest = every - into;
+        let rest = every - elapsed;
         let mut end = if MAX_TIME - rest <= time { MAX_TIME } else { time + rest };
         end = end.saturating_add(offset);
         if self.zone.is_some() {
@@ -66,26 +66,26 @@ impl Windows {
         let every = self.interval.map_or(0, |interval| interval.every);
         *start = if ascending { start.saturating_add(every) } else { start.saturating_sub(every) };
         if self.zone.is_some() {
-            let now = self.zone_offset(start.saturating_sub(1));
-            if now != *offset {
-                let moved = *offset - now;
-                if moved.abs() < every {
-                    *start = start.saturating_add(moved);
+            let new_offset = self.zone_offset(start.saturating_sub(1));
+            if new_offset != *offset {
+                let shift = *offset - new_offset;
+                if shift.abs() < every {
+                    *start = start.saturating_add(shift);
                 }
-                *offset = now;
+                *offset = new_offset;
             }
         }
     }
 
     /// Returns the shift of a window boundary caused by a time zone transition, or 0 if the shift is at least
     /// as long as the window.
-    fn correction(&self, zone: i64, border: i64, every: i64) -> i64 {
-        let moved = zone - self.zone_offset(border);
-        if moved != 0 && moved.abs() < every { moved } else { 0 }
+    fn correction(&self, zone: i64, boundary: i64, every: i64) -> i64 {
+        let shift = zone - self.zone_offset(boundary);
+        if shift != 0 && shift.abs() < every { shift } else { 0 }
     }
 
     /// Returns the engine's fixed-width window, or `None` if there is a time zone or no interval.
-    pub fn plain(&self) -> Option<Window> {
+    pub fn fixed_window(&self) -> Option<Window> {
         match (self.interval, self.zone) {
             (Some(Interval { every, offset }), None) => Some(Window { every, offset }),
             _ => None,
@@ -125,10 +125,10 @@ mod tests {
     const HOUR: i64 = 3_600_000_000_000;
 
     #[test]
-    fn days_follow_the_clock_of_the_zone_across_its_changes() {
+    fn daily_windows_follow_daylight_saving_time() {
         let windows = Windows {
             interval: Some(Interval { every: DAY, offset: 0 }),
-            zone: Zone::named("America/Los_Angeles"),
+            zone: Zone::from_name("America/Los_Angeles"),
             start: 0,
             end: i64::MAX - 1,
         };
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_before_the_epoch_start_below_their_times() {
+    fn windows_before_the_epoch_round_down() {
         let windows = Windows {
             interval: Some(Interval { every: 10, offset: 3 }),
             zone: None,

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashMap};
 use tidemark_engine::model::{TagFilter, series_key};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 /// The maximum number of series indexed per core.
 pub const SERIES_MAX: usize = 4096;
@@ -16,10 +16,10 @@ pub const SERIES_MAX: usize = 4096;
 const TAGS_MAX: usize = 40_000;
 
 /// The maximum number of filter terms evaluated. Further terms are assumed to match all cores.
-const PARTS_MAX: u32 = 1_000;
+const TERMS_MAX: u32 = 1_000;
 
 /// The approximate cost of indexing one tag, in nanoseconds.
-const NOTED_NS: u64 = 100;
+const INDEX_TAG_NS: u64 = 100;
 
 /// A bit set of cores. Cores that are equal modulo 64 share a bit.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -34,28 +34,28 @@ impl CoreSet {
     }
 
     /// Returns whether the set may contain `core`.
-    pub fn has(self, core: usize) -> bool {
+    pub fn may_contain(self, core: usize) -> bool {
         self.0 & (1 << (core % 64)) != 0
     }
 }
 
 /// The tag-to-core index for one measurement in a set of shards.
 #[derive(Debug, Default)]
-pub struct TagCores {
+pub struct TagCoreIndex {
     /// Keyed by the hash of a tag key and value. Colliding tags share an entry.
     cores: HashMap<u64, CoreSet>,
     hasher: DefaultHashBuilder,
     /// The cores with too many series or tags to index.
-    unknown: CoreSet,
+    unindexed: CoreSet,
 }
 
-impl TagCores {
+impl TagCoreIndex {
     /// Indexes the series of a core. `keys` must hold all of its series keys, or more than `SERIES_MAX` of
     /// them.
-    pub async fn note(&mut self, core: usize, keys: &[Vec<u8>], pace: &Pace) {
+    pub async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], budget: &YieldBudget) {
         for key in keys {
             if keys.len() > SERIES_MAX || self.cores.len() > TAGS_MAX {
-                self.unknown.add(core);
+                self.unindexed.add(core);
                 return;
             }
             let mut tags = 0;
@@ -64,7 +64,7 @@ impl TagCores {
                 self.cores.entry(hash).or_default().add(core);
                 tags += 1;
             }
-            pace.spent(NOTED_NS * tags).await;
+            budget.consume(INDEX_TAG_NS * tags).await;
         }
     }
 
@@ -78,32 +78,32 @@ impl TagCores {
     }
 
     /// Returns the cores that may have series matching `filter`.
-    pub fn of(&self, filter: &TagFilter) -> CoreSet {
-        let found = self.find(filter, &mut PARTS_MAX.clone());
-        CoreSet(found.0 | self.unknown.0)
+    pub fn cores_for(&self, filter: &TagFilter) -> CoreSet {
+        let found = self.find(filter, &mut TERMS_MAX.clone());
+        CoreSet(found.0 | self.unindexed.0)
     }
 
     /// Returns whether the index could exclude any core for `filter`.
-    pub fn can_tell(filter: &TagFilter) -> bool {
-        Self::default().of(filter) != CoreSet::ALL
+    pub fn can_prune(filter: &TagFilter) -> bool {
+        Self::default().cores_for(filter) != CoreSet::ALL
     }
 
-    fn find(&self, filter: &TagFilter, parts_left: &mut u32) -> CoreSet {
-        let Some(left) = parts_left.checked_sub(1) else { return CoreSet::ALL };
-        *parts_left = left;
+    fn find(&self, filter: &TagFilter, terms_left: &mut u32) -> CoreSet {
+        let Some(left) = terms_left.checked_sub(1) else { return CoreSet::ALL };
+        *terms_left = left;
         match filter {
             // An empty value matches series without the tag, which are not indexed.
             TagFilter::Equal { name, value } if !value.is_empty() => {
                 self.cores.get(&self.hash(name, value)).copied().unwrap_or(CoreSet::NONE)
             }
             TagFilter::And(parts) => {
-                let all = parts.iter().map(|part| self.find(part, parts_left).0);
+                let all = parts.iter().map(|part| self.find(part, terms_left).0);
                 CoreSet(all.fold(CoreSet::ALL.0, |found, part| found & part))
             }
             TagFilter::Or(parts) => {
                 let mut any = CoreSet::NONE;
                 for part in parts {
-                    any.0 |= self.find(part, parts_left).0;
+                    any.0 |= self.find(part, terms_left).0;
                     if any == CoreSet::ALL {
                         break;
                     }
@@ -122,59 +122,59 @@ mod tests {
 
     use super::*;
 
-    fn known(cores: &[&[&str]]) -> TagCores {
-        let mut known = TagCores::default();
+    fn build_index(cores: &[&[&str]]) -> TagCoreIndex {
+        let mut index = TagCoreIndex::default();
         for (core, keys) in cores.iter().enumerate() {
             let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
-            block_on(known.note(core, &keys, &Pace::new()));
+            block_on(index.add_core(core, &keys, &YieldBudget::new()));
         }
-        known
+        index
     }
 
-    fn is(name: &str, value: &str) -> TagFilter {
+    fn tag_equals(name: &str, value: &str) -> TagFilter {
         TagFilter::Equal { name: name.into(), value: value.into() }
     }
 
-    fn cores(known: &TagCores, filter: &TagFilter) -> Vec<usize> {
-        let found = known.of(filter);
-        (0..3).filter(|core| found.has(*core)).collect()
+    fn cores(index: &TagCoreIndex, filter: &TagFilter) -> Vec<usize> {
+        let found = index.cores_for(filter);
+        (0..3).filter(|core| found.may_contain(*core)).collect()
     }
 
     #[test]
-    fn a_condition_on_values_names_the_cores_that_have_them() {
-        let known = known(&[&["m,h=a,r=x", r"m,h=b\ c"], &["m,h=d,r=x"], &["m"]]);
-        assert_eq!(cores(&known, &is("h", "a")), [0]);
-        assert_eq!(cores(&known, &is("h", "b c")), [0]);
-        assert!(cores(&known, &is("h", "e")).is_empty());
-        assert_eq!(cores(&known, &is("r", "x")), [0, 1]);
-        assert_eq!(cores(&known, &TagFilter::And(vec![is("r", "x"), is("h", "d")])), [1]);
-        assert_eq!(cores(&known, &TagFilter::Or(vec![is("h", "a"), is("h", "d")])), [0, 1]);
-        assert!(cores(&known, &TagFilter::Or(Vec::new())).is_empty());
-        assert_eq!(cores(&known, &TagFilter::And(Vec::new())), [0, 1, 2]);
+    fn equality_filters_select_matching_cores() {
+        let index = build_index(&[&["m,h=a,r=x", r"m,h=b\ c"], &["m,h=d,r=x"], &["m"]]);
+        assert_eq!(cores(&index, &tag_equals("h", "a")), [0]);
+        assert_eq!(cores(&index, &tag_equals("h", "b c")), [0]);
+        assert!(cores(&index, &tag_equals("h", "e")).is_empty());
+        assert_eq!(cores(&index, &tag_equals("r", "x")), [0, 1]);
+        assert_eq!(cores(&index, &TagFilter::And(vec![tag_equals("r", "x"), tag_equals("h", "d")])), [1]);
+        assert_eq!(cores(&index, &TagFilter::Or(vec![tag_equals("h", "a"), tag_equals("h", "d")])), [0, 1]);
+        assert!(cores(&index, &TagFilter::Or(Vec::new())).is_empty());
+        assert_eq!(cores(&index, &TagFilter::And(Vec::new())), [0, 1, 2]);
     }
 
     #[test]
-    fn what_values_do_not_tell_is_asked_of_all_cores() {
-        let known = known(&[&["m,h=a"], &["m,h=b"], &["m"]]);
+    fn unprunable_filters_select_all_cores() {
+        let index = build_index(&[&["m,h=a"], &["m,h=b"], &["m"]]);
         let not = TagFilter::NotEqual { name: b"h".to_vec(), value: b"a".to_vec() };
         let like = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".to_owned() };
-        for filter in [is("h", ""), not, like.clone(), TagFilter::Constant(true)] {
-            assert_eq!(cores(&known, &filter), [0, 1, 2]);
-            assert!(!TagCores::can_tell(&filter));
+        for filter in [tag_equals("h", ""), not, like.clone(), TagFilter::Constant(true)] {
+            assert_eq!(cores(&index, &filter), [0, 1, 2]);
+            assert!(!TagCoreIndex::can_prune(&filter));
         }
-        assert_eq!(cores(&known, &TagFilter::Or(vec![is("h", "a"), like.clone()])), [0, 1, 2]);
-        let both = TagFilter::And(vec![is("h", "a"), like]);
-        assert!(cores(&known, &both) == [0] && TagCores::can_tell(&both));
-        let many = TagFilter::Or(vec![is("h", "a"); PARTS_MAX as usize]);
-        assert_eq!(cores(&known, &many), [0, 1, 2]);
+        assert_eq!(cores(&index, &TagFilter::Or(vec![tag_equals("h", "a"), like.clone()])), [0, 1, 2]);
+        let both = TagFilter::And(vec![tag_equals("h", "a"), like]);
+        assert!(cores(&index, &both) == [0] && TagCoreIndex::can_prune(&both));
+        let many = TagFilter::Or(vec![tag_equals("h", "a"); TERMS_MAX as usize]);
+        assert_eq!(cores(&index, &many), [0, 1, 2]);
     }
 
     #[test]
-    fn a_core_with_many_series_is_always_asked() {
-        let mut known = known(&[&["m,h=a"]]);
+    fn core_with_too_many_series_is_always_selected() {
+        let mut index = build_index(&[&["m,h=a"]]);
         let keys: Vec<Vec<u8>> = (0..=SERIES_MAX).map(|host| format!("m,h={host}").into_bytes()).collect();
-        block_on(known.note(2, &keys, &Pace::new()));
-        assert_eq!(cores(&known, &is("h", "a")), [0, 2]);
-        assert_eq!(cores(&known, &is("h", "none")), [2]);
+        block_on(index.add_core(2, &keys, &YieldBudget::new()));
+        assert_eq!(cores(&index, &tag_equals("h", "a")), [0, 2]);
+        assert_eq!(cores(&index, &tag_equals("h", "none")), [2]);
     }
 }

@@ -19,24 +19,26 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{Malformed, bytes_of, whole};
+use tidemark_engine::model::binary::{Malformed, decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
-use tidemark_engine::task::join::together;
+use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
 use tidemark_runtime::LocalFuture;
 
-use super::messages::{CatalogAnswer, CatalogQuestion, Piece, ScanQuestion, WORKING_EVERY};
-use super::replica_selection::{Away, Owners};
-use super::schema_cache::{Answer, Kept, Question};
-use crate::cluster::{Call, CallError, NodeState, Nodes, Pieces};
+use super::messages::{
+    KEEPALIVE_INTERVAL, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse,
+};
+use super::replica_selection::{RemoteShard, ReplicaSelector};
+use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
+use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
 use crate::cores::{PulledScan, ScanStream};
 
 /// A request fails if the node sends nothing, not even a keepalive, for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const _: () = assert!(SILENCE_MAX.as_nanos() > 2 * WORKING_EVERY.as_nanos());
+const _: () = assert!(IDLE_TIMEOUT.as_nanos() > 2 * KEEPALIVE_INTERVAL.as_nanos());
 
 /// A scan takes two rounds if the shards span several cores: one to learn the grouping, and one with a
 /// request per core.
@@ -44,62 +46,62 @@ const ROUNDS_MAX: usize = 2;
 
 /// The cached schemas that a statement assumes to be valid until the remote nodes confirm them.
 #[derive(Default)]
-pub struct Trust {
-    is_given: Cell<bool>,
+pub struct SchemaAssumptions {
+    is_enabled: Cell<bool>,
     /// The validations in flight. Each resolves to whether its assumption was correct.
-    open: RefCell<Vec<LocalFuture<bool>>>,
+    pending: RefCell<Vec<LocalFuture<bool>>>,
 }
 
-impl Trust {
-    pub fn give(&self) {
-        self.is_given.set(true);
+impl SchemaAssumptions {
+    pub fn enable(&self) {
+        self.is_enabled.set(true);
     }
 
     /// Waits for the validations and returns whether all succeeded. Disables further assumptions.
-    pub async fn is_confirmed(&self) -> bool {
-        self.is_given.set(false);
-        let open = self.open.take();
-        open.is_empty() || together(open).await.into_iter().all(|is_so| is_so)
+    pub async fn validate(&self) -> bool {
+        self.is_enabled.set(false);
+        let pending = self.pending.take();
+        pending.is_empty() || join_all(pending).await.into_iter().all(|is_valid| is_valid)
     }
 
     /// Adds an assumption. Polls its validation once so that the request is sent immediately if possible.
-    fn take(&self, mut is_so: LocalFuture<bool>) {
-        let is_so = match is_so.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(is_so) => Box::pin(std::future::ready(is_so)),
-            Poll::Pending => is_so,
+    fn add(&self, mut validation: LocalFuture<bool>) {
+        let validation = match validation.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(validation) => Box::pin(std::future::ready(validation)),
+            Poll::Pending => validation,
         };
-        self.open.borrow_mut().push(is_so);
+        self.pending.borrow_mut().push(validation);
     }
 }
 
 /// The reason that a remote request failed.
 #[derive(Debug)]
-pub enum Unanswered {
+pub enum RemoteError {
     /// The node gave no usable response. Another replica may succeed.
-    Lost(String),
+    Unavailable(String),
     /// The node is missing writes and has not caught up.
-    Behind,
+    Stale,
     /// The request would fail on any replica.
-    Failed(Error),
+    Fatal(Error),
 }
 
-impl From<CallError> for Unanswered {
-    fn from(error: CallError) -> Self {
-        Self::Lost(error.to_string())
+impl From<RpcError> for RemoteError {
+    fn from(error: RpcError) -> Self {
+        Self::Unavailable(error.to_string())
     }
 }
 
-impl From<Malformed> for Unanswered {
+impl From<Malformed> for RemoteError {
     fn from(error: Malformed) -> Self {
-        Self::Lost(format!("malformed response: {}", error.0))
+        Self::Unavailable(format!("malformed response: {}", error.0))
     }
 }
 
-impl From<Error> for Unanswered {
+impl From<Error> for RemoteError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Budget { .. } | Error::Limit { .. } | Error::Invalid(_) => Self::Failed(error),
-            _ => Self::Lost(error.to_string()),
+            Error::Budget { .. } | Error::Limit { .. } | Error::Invalid(_) => Self::Fatal(error),
+            _ => Self::Unavailable(error.to_string()),
         }
     }
 }
@@ -119,128 +121,145 @@ impl Peers {
         self.0.get()
     }
 
-    pub fn is_there(&self, node: NodeId) -> bool {
-        self.state(node) != NodeState::Silent
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        self.state(node) != NodeState::Unreachable
     }
 
     fn state(&self, node: NodeId) -> NodeState {
-        self.nodes().map_or(NodeState::Silent, |nodes| nodes.state(node))
+        self.nodes().map_or(NodeState::Unreachable, |nodes| nodes.state(node))
     }
 
-    async fn stream(&self, node: NodeId, call: Call, body: Vec<u8>) -> Result<Box<dyn Pieces>, CallError> {
+    async fn stream(
+        &self,
+        node: NodeId,
+        call: RpcMethod,
+        body: Vec<u8>,
+    ) -> Result<Box<dyn ResponseStream>, RpcError> {
         match self.nodes() {
-            Some(nodes) => nodes.stream(node, call, body, SILENCE_MAX).await,
-            None => Err(CallError::NotSent("this node has not joined a cluster".to_owned())),
+            Some(nodes) => nodes.stream(node, call, body, IDLE_TIMEOUT).await,
+            None => Err(RpcError::NotSent("this node has not joined a cluster".to_owned())),
         }
     }
 
     /// Scans remote shards. Returns one stream per remote core, after each has delivered its first chunks.
     pub async fn scan(
         &self,
-        shards: Vec<Away>,
+        shards: Vec<RemoteShard>,
         request: &ScanRequest,
         is_long: bool,
-        owners: &Owners,
+        selector: &ReplicaSelector,
     ) -> Result<Vec<ScanStream>> {
         let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
-        let ask = |node, shards, lack_max| self.scan_of(node, shards, Rc::clone(&request), is_long, lack_max);
-        Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
+        let send = |node, shards, staleness_max| {
+            self.scan_node(node, shards, Rc::clone(&request), is_long, staleness_max)
+        };
+        Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
     /// Runs a schema query on remote shards. Reuses a node's cached reply if its schema has not changed.
-    pub async fn catalog(
+    pub async fn query_schema(
         &self,
-        shards: Vec<Away>,
-        request: &CatalogRequest,
-        kept: &Rc<RefCell<Kept>>,
-        trust: &Trust,
-        owners: &Owners,
-    ) -> Result<Vec<CatalogReply>> {
-        let ask = |node, shards, lack_max| self.catalog_of(node, shards, request, lack_max, kept, trust);
-        Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
+        shards: Vec<RemoteShard>,
+        request: &SchemaQuery,
+        cache: &Rc<RefCell<SchemaCache>>,
+        assumptions: &SchemaAssumptions,
+        selector: &ReplicaSelector,
+    ) -> Result<Vec<SchemaQueryReply>> {
+        let send = |node, shards, staleness_max| {
+            self.query_node_schema(node, shards, request, staleness_max, cache, assumptions)
+        };
+        Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
     /// Sends a command to a node and waits for it to complete.
-    pub async fn order(&self, node: NodeId, call: Call, body: Vec<u8>) -> Result<(), Unanswered> {
-        let mut pieces = self.stream(node, call, body).await?;
-        all_parts(&mut *pieces, 0).await.map(|_| ())
+    pub async fn execute(&self, node: NodeId, call: RpcMethod, body: Vec<u8>) -> Result<(), RemoteError> {
+        let mut stream = self.stream(node, call, body).await?;
+        read_parts(&mut *stream, 0).await.map(|_| ())
     }
 
     /// Sends a request to each selected node, failing over until every shard is covered. Returns one response
     /// per successful request.
-    async fn ask_owners<T, F>(
+    async fn send_with_failover<T, F>(
         &self,
-        mut shards: Vec<Away>,
-        owners: &Owners,
-        ask: impl Fn(NodeId, Vec<Away>, u64) -> F,
+        mut shards: Vec<RemoteShard>,
+        selector: &ReplicaSelector,
+        send: impl Fn(NodeId, Vec<RemoteShard>, u64) -> F,
     ) -> Result<Vec<T>>
     where
-        F: Future<Output = Result<T, Unanswered>>,
+        F: Future<Output = Result<T, RemoteError>>,
     {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while !shards.is_empty() {
-            let by_node = self.by_owner(std::mem::take(&mut shards), owners)?;
-            let asked =
-                by_node.iter().map(|(node, shards)| ask(*node, shards.clone(), owners.lack_of(*node)));
-            for (answer, (node, asked)) in together(asked.collect()).await.into_iter().zip(by_node) {
-                match answer {
-                    Ok(answer) => {
-                        owners.note_answer(node);
-                        answers.push(answer);
+            let by_node = self.assign_replicas(std::mem::take(&mut shards), selector)?;
+            let batch = by_node
+                .iter()
+                .map(|(node, shards)| send(*node, shards.clone(), selector.staleness_of(*node)));
+            for (response, (node, batch)) in join_all(batch.collect()).await.into_iter().zip(by_node) {
+                match response {
+                    Ok(response) => {
+                        selector.record_response(node);
+                        responses.push(response);
                         continue;
                     }
-                    Err(Unanswered::Failed(error)) => return Err(error),
-                    Err(Unanswered::Behind) => owners.note_behind(node),
-                    Err(Unanswered::Lost(reason)) => owners.note_lost(node, reason),
+                    Err(RemoteError::Fatal(error)) => return Err(error),
+                    Err(RemoteError::Stale) => selector.record_stale(node),
+                    Err(RemoteError::Unavailable(reason)) => selector.record_failure(node, reason),
                 }
-                shards.extend(asked);
+                shards.extend(batch);
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    fn by_owner(&self, shards: Vec<Away>, owners: &Owners) -> Result<BTreeMap<NodeId, Vec<Away>>> {
-        let (mut by_node, mut without) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    fn assign_replicas(
+        &self,
+        shards: Vec<RemoteShard>,
+        selector: &ReplicaSelector,
+    ) -> Result<BTreeMap<NodeId, Vec<RemoteShard>>> {
+        let (mut by_node, mut unassigned) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for shard in shards {
-            match owners.choose(&shard, |node| self.state(node)) {
+            match selector.choose(&shard, |node| self.state(node)) {
                 Some(node) => by_node.entry(node).or_default().push(shard),
-                None => without.push(shard),
+                None => unassigned.push(shard),
             }
         }
-        if without.is_empty() {
+        if unassigned.is_empty() {
             return Ok(by_node);
         }
-        Err(missing(span(&without), &format!("no replica is available ({})", owners.reasons(&without))))
+        Err(unavailable_error(
+            span(&unassigned),
+            &format!("no replica is available ({})", selector.failure_reasons(&unassigned)),
+        ))
     }
 
-    async fn scan_of(
+    async fn scan_node(
         &self,
         node: NodeId,
-        shards: Vec<Away>,
+        shards: Vec<RemoteShard>,
         request: Rc<ScanRequest>,
         is_long: bool,
-        lack_max: u64,
-    ) -> Result<Vec<ScanStream>, Unanswered> {
+        staleness_max: u64,
+    ) -> Result<Vec<ScanStream>, RemoteError> {
         let time = span(&shards);
-        let mut lists = vec![shards.iter().map(|away| away.shard).collect()];
+        let mut lists = vec![shards.iter().map(|remote| remote.shard).collect()];
         let mut streams = Vec::new();
         for _ in 0..ROUNDS_MAX {
-            let asked = lists.drain(..).map(|shards| {
-                let asked = ScanRequest { shards, ..(*request).clone() };
-                let question = ScanQuestion { is_long, lack_max, request: asked };
-                self.begin_scan(node, time, question, Rc::clone(&request))
+            let requests = lists.drain(..).map(|shards| {
+                let requests = ScanRequest { shards, ..(*request).clone() };
+                let rpc = RemoteScanRequest { is_long, staleness_max, request: requests };
+                self.begin_scan(node, time, rpc, Rc::clone(&request))
             });
-            for begun in together(asked.collect()).await {
-                match begun? {
-                    Begun::Scan(scan) => streams.push(ScanStream::pulled(Box::new(scan))),
-                    Begun::Apart(more) => lists.extend(more),
+            for started in join_all(requests.collect()).await {
+                match started? {
+                    ScanStart::Scan(scan) => streams.push(ScanStream::pulled(Box::new(scan))),
+                    ScanStart::SplitByCore(more) => lists.extend(more),
                 }
             }
             if lists.is_empty() {
                 return Ok(streams);
             }
         }
-        Err(Unanswered::Lost("shards kept moving between cores".to_owned()))
+        Err(RemoteError::Unavailable("shards kept moving between cores".to_owned()))
     }
 
     /// Starts a scan and waits for its first chunks. Failover is possible only until they arrive.
@@ -248,85 +267,88 @@ impl Peers {
         &self,
         node: NodeId,
         time: TimeRange,
-        question: ScanQuestion,
+        rpc: RemoteScanRequest,
         request: Rc<ScanRequest>,
-    ) -> Result<Begun, Unanswered> {
-        let pieces = self.stream(node, Call::Scan, bytes_of(&question)).await?;
+    ) -> Result<ScanStart, RemoteError> {
+        let stream = self.stream(node, RpcMethod::Scan, encode(&rpc)).await?;
         let mut scan = PeerScan {
             node,
             time,
-            pieces,
+            stream,
             request,
             chunks: Vec::new().into_iter(),
             is_last: false,
             peak_bytes: 0,
         };
-        Ok(match next_piece(&mut *scan.pieces).await? {
-            Piece::Apart(lists) => Begun::Apart(lists),
-            piece => {
-                scan.take(piece)?;
-                Begun::Scan(scan)
+        Ok(match next_message(&mut *scan.stream).await? {
+            ReadMessage::SplitByCore(lists) => ScanStart::SplitByCore(lists),
+            message => {
+                scan.accept(message)?;
+                ScanStart::Scan(scan)
             }
         })
     }
 
-    async fn catalog_of(
+    async fn query_node_schema(
         &self,
         node: NodeId,
-        shards: Vec<Away>,
-        request: &CatalogRequest,
-        lack_max: u64,
-        kept: &Rc<RefCell<Kept>>,
-        trust: &Trust,
-    ) -> Result<Vec<CatalogReply>, Unanswered> {
-        let shards: Vec<ShardRef> = shards.iter().map(|away| away.shard).collect();
-        let question = Question::of_other(request, node, shards.iter().map(|shard| shard.shard));
-        let last = question.as_ref().and_then(|question| kept.borrow().last(question));
-        let (changes, known) = match last {
-            Some((changes, Answer::Catalog(reply))) => (Some(changes), Some(reply)),
+        shards: Vec<RemoteShard>,
+        request: &SchemaQuery,
+        staleness_max: u64,
+        cache: &Rc<RefCell<SchemaCache>>,
+        assumptions: &SchemaAssumptions,
+    ) -> Result<Vec<SchemaQueryReply>, RemoteError> {
+        let shards: Vec<ShardRef> = shards.iter().map(|remote| remote.shard).collect();
+        let cache_key =
+            SchemaCacheKey::for_remote_request(request, node, shards.iter().map(|shard| shard.shard));
+        let last = cache_key.as_ref().and_then(|cache_key| cache.borrow().get_unchecked(cache_key));
+        let (cached_version, cached) = match last {
+            Some((cached_version, CachedValue::Reply(reply))) => (Some(cached_version), Some(reply)),
             _ => (None, None),
         };
-        let request = CatalogRequest { shards, ..request.clone() };
-        let asked = CatalogQuestion { known: changes, lack_max, request };
-        let news = self.clone().catalog_news(node, asked, question, Rc::clone(kept));
-        let Some(known) = known else {
-            return news.await?.ok_or_else(|| Unanswered::Lost("unexpected response type".to_owned()));
+        let request = SchemaQuery { shards, ..request.clone() };
+        let rpc = RemoteSchemaRequest { cached_version, staleness_max, request };
+        let update = self.clone().fetch_schema_if_changed(node, rpc, cache_key, Rc::clone(cache));
+        let Some(cached) = cached else {
+            return update
+                .await?
+                .ok_or_else(|| RemoteError::Unavailable("unexpected response type".to_owned()));
         };
-        if trust.is_given.get() {
-            let taken = known.clone();
-            trust.take(Box::pin(async move {
-                news.await.is_ok_and(|news| news.is_none_or(|replies| replies == [taken]))
+        if assumptions.is_enabled.get() {
+            let assumed = cached.clone();
+            assumptions.add(Box::pin(async move {
+                update.await.is_ok_and(|update| update.is_none_or(|replies| replies == [assumed]))
             }));
-            return Ok(vec![known]);
+            return Ok(vec![cached]);
         }
-        Ok(news.await?.unwrap_or_else(|| vec![known]))
+        Ok(update.await?.unwrap_or_else(|| vec![cached]))
     }
 
     /// Fetches and caches a node's schema reply. Returns `None` if the cached reply is still valid.
-    async fn catalog_news(
+    async fn fetch_schema_if_changed(
         self,
         node: NodeId,
-        asked: CatalogQuestion,
-        question: Option<Question>,
-        kept: Rc<RefCell<Kept>>,
-    ) -> Result<Option<Vec<CatalogReply>>, Unanswered> {
-        let bytes_max = asked.request.budget_bytes;
-        let mut pieces = self.stream(node, Call::Catalog, bytes_of(&asked)).await?;
-        let answer: CatalogAnswer = whole(&all_parts(&mut *pieces, bytes_max).await?)?;
-        if let (Some(question), Some([reply])) = (question, answer.replies.as_deref()) {
-            kept.borrow_mut().keep(question, answer.changes, Answer::Catalog(reply.clone()));
+        rpc: RemoteSchemaRequest,
+        cache_key: Option<SchemaCacheKey>,
+        cache: Rc<RefCell<SchemaCache>>,
+    ) -> Result<Option<Vec<SchemaQueryReply>>, RemoteError> {
+        let bytes_max = rpc.request.budget_bytes;
+        let mut stream = self.stream(node, RpcMethod::Schema, encode(&rpc)).await?;
+        let response: RemoteSchemaResponse = decode_exact(&read_parts(&mut *stream, bytes_max).await?)?;
+        if let (Some(cache_key), Some([reply])) = (cache_key, response.replies.as_deref()) {
+            cache.borrow_mut().insert(cache_key, response.schema_version, CachedValue::Reply(reply.clone()));
         }
-        Ok(answer.replies)
+        Ok(response.replies)
     }
 }
 
 /// Returns the time range that covers all `shards`.
-fn span(shards: &[Away]) -> TimeRange {
-    let start = shards.iter().map(|away| away.time.start).min().unwrap_or_default();
-    TimeRange::new(start, shards.iter().map(|away| away.time.end).max().unwrap_or_default())
+fn span(shards: &[RemoteShard]) -> TimeRange {
+    let start = shards.iter().map(|remote| remote.time.start).min().unwrap_or_default();
+    TimeRange::new(start, shards.iter().map(|remote| remote.time.end).max().unwrap_or_default())
 }
 
-fn missing(time: TimeRange, reason: &str) -> Error {
+fn unavailable_error(time: TimeRange, reason: &str) -> Error {
     Error::Invalid(format!(
         "data from {} to {} cannot be read: {reason}",
         rfc3339(time.start),
@@ -334,29 +356,29 @@ fn missing(time: TimeRange, reason: &str) -> Error {
     ))
 }
 
-async fn next_piece(pieces: &mut dyn Pieces) -> Result<Piece, Unanswered> {
+async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, RemoteError> {
     loop {
-        let Some(bytes) = pieces.next().await? else {
-            return Err(Unanswered::Lost("response ended prematurely".to_owned()));
+        let Some(bytes) = stream.next().await? else {
+            return Err(RemoteError::Unavailable("response ended prematurely".to_owned()));
         };
-        match whole(&bytes)? {
-            Piece::Working => {}
-            Piece::Failed(error) => return Err(error.into()),
-            Piece::Behind => return Err(Unanswered::Behind),
-            piece => return Ok(piece),
+        match decode_exact(&bytes)? {
+            ReadMessage::Keepalive => {}
+            ReadMessage::Failed(error) => return Err(error.into()),
+            ReadMessage::Stale => return Err(RemoteError::Stale),
+            message => return Ok(message),
         }
     }
 }
 
-async fn all_parts(pieces: &mut dyn Pieces, bytes_max: u64) -> Result<Vec<u8>, Unanswered> {
+async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<Vec<u8>, RemoteError> {
     let mut all = Vec::new();
     loop {
-        let Piece::Part { mut bytes, is_last } = next_piece(pieces).await? else {
-            return Err(Unanswered::Lost("unexpected response type".to_owned()));
+        let ReadMessage::Part { mut bytes, is_last } = next_message(stream).await? else {
+            return Err(RemoteError::Unavailable("unexpected response type".to_owned()));
         };
         let wanted = (all.len() + bytes.len()) as u64;
         if wanted > bytes_max {
-            return Err(Unanswered::Failed(Error::Budget { wanted, max: bytes_max }));
+            return Err(RemoteError::Fatal(Error::Budget { requested: wanted, max: bytes_max }));
         }
         match all.is_empty() {
             true => all = bytes,
@@ -368,17 +390,17 @@ async fn all_parts(pieces: &mut dyn Pieces, bytes_max: u64) -> Result<Vec<u8>, U
     }
 }
 
-enum Begun {
+enum ScanStart {
     Scan(PeerScan),
     /// The shards span several cores and must be requested in these groups.
-    Apart(Vec<Vec<ShardRef>>),
+    SplitByCore(Vec<Vec<ShardRef>>),
 }
 
 /// A scan on a core of another node.
 struct PeerScan {
     node: NodeId,
     time: TimeRange,
-    pieces: Box<dyn Pieces>,
+    stream: Box<dyn ResponseStream>,
     /// The request with an empty shard list, used to validate the chunks.
     request: Rc<ScanRequest>,
     chunks: std::vec::IntoIter<ScanChunk>,
@@ -387,15 +409,15 @@ struct PeerScan {
 }
 
 impl PeerScan {
-    fn take(&mut self, piece: Piece) -> Result<(), Unanswered> {
-        match piece {
-            Piece::Chunks { chunks, is_last, peak_bytes }
-                if chunks.iter().all(|chunk| chunk.answers(&self.request)) =>
+    fn accept(&mut self, message: ReadMessage) -> Result<(), RemoteError> {
+        match message {
+            ReadMessage::Chunks { chunks, is_last, peak_bytes }
+                if chunks.iter().all(|chunk| chunk.matches_request(&self.request)) =>
             {
                 (self.chunks, self.is_last, self.peak_bytes) = (chunks.into_iter(), is_last, peak_bytes);
                 Ok(())
             }
-            _ => Err(Unanswered::Lost("response does not match the scan request".to_owned())),
+            _ => Err(RemoteError::Unavailable("response does not match the scan request".to_owned())),
         }
     }
 
@@ -407,17 +429,19 @@ impl PeerScan {
             if self.is_last {
                 return Ok(None);
             }
-            let taken = match next_piece(&mut *self.pieces).await {
-                Ok(piece) => self.take(piece),
+            let accepted = match next_message(&mut *self.stream).await {
+                Ok(message) => self.accept(message),
                 Err(error) => Err(error),
             };
-            taken.map_err(|error| match error {
-                Unanswered::Failed(error) => error,
+            accepted.map_err(|error| match error {
+                RemoteError::Fatal(error) => error,
                 // Earlier chunks have already been consumed, so another replica cannot take over.
-                Unanswered::Behind => {
-                    missing(self.time, &format!("node {}: replica has not caught up", self.node))
+                RemoteError::Stale => {
+                    unavailable_error(self.time, &format!("node {}: replica has not caught up", self.node))
                 }
-                Unanswered::Lost(reason) => missing(self.time, &format!("node {}: {reason}", self.node)),
+                RemoteError::Unavailable(reason) => {
+                    unavailable_error(self.time, &format!("node {}: {reason}", self.node))
+                }
             })?;
         }
     }

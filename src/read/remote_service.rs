@@ -4,119 +4,131 @@
 //! every second. If it disconnects, the work is canceled.
 
 use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::binary::{Coded, bytes_of, whole};
+use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
 
-use super::{ByCore, FanOut, HINTS_MAX, NEWS_MAX};
-use crate::cluster::{Answer, Call, CallError};
-use crate::cores::Lag;
+use super::{FanOut, HINT_WAIT_MAX, META_WAIT_MAX, ShardsByCore};
+use crate::cluster::{Responder, RpcError, RpcMethod};
+use crate::cores::ClusterProgress;
 use crate::read::messages::{
-    CatalogAnswer, CatalogQuestion, PART_BYTES, Piece, ScanQuestion, send, while_working,
+    PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse, send,
+    with_keepalive,
 };
 
-type Sent = Result<(), CallError>;
+type SendResult = Result<(), RpcError>;
 
 impl FanOut {
     /// Handles a scan or schema RPC. Fails only if the caller has disconnected.
-    pub async fn serve(&self, call: Call, body: &[u8], answer: &mut dyn Answer) -> Sent {
+    pub async fn serve(&self, call: RpcMethod, body: &[u8], responder: &mut dyn Responder) -> SendResult {
         match call {
-            Call::Scan => match read(body, answer) {
-                Some(question) => self.serve_scan(question, answer).await,
+            RpcMethod::Scan => match decode_request(body, responder) {
+                Some(rpc) => self.serve_scan(rpc, responder).await,
                 None => Ok(()),
             },
-            Call::Catalog => match read(body, answer) {
-                Some(question) => self.serve_catalog(question, answer).await,
+            RpcMethod::Schema => match decode_request(body, responder) {
+                Some(rpc) => self.serve_schema_query(rpc, responder).await,
                 None => Ok(()),
             },
             _ => {
-                answer.unsupported();
+                responder.unsupported();
                 Ok(())
             }
         }
     }
 
-    async fn serve_scan(&self, question: ScanQuestion, answer: &mut dyn Answer) -> Sent {
-        let ScanQuestion { is_long, lack_max, mut request } = question;
-        if !self.may_answer(lack_max).await {
-            return send(answer, &Piece::Behind).await;
+    async fn serve_scan(&self, rpc: RemoteScanRequest, responder: &mut dyn Responder) -> SendResult {
+        let RemoteScanRequest { is_long, staleness_max, mut request } = rpc;
+        if !self.is_fresh_enough(staleness_max).await {
+            return send(responder, &ReadMessage::Stale).await;
         }
         if is_long {
-            self.cores.runtime().count_as_long().await;
+            self.cores.runtime().mark_long_query().await;
         }
-        let mut by_core = match self.here(&request.shards) {
+        let mut by_core = match self.group_by_core(&request.shards) {
             Ok(by_core) => by_core,
-            Err(error) => return send(answer, &Piece::Failed(error)).await,
+            Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
         };
-        self.leave_out(&mut by_core, &request.measurement, request.series.as_ref());
+        self.prune_cores(&mut by_core, &request.measurement, request.series.as_ref());
         if by_core.len() > 1 {
-            return send(answer, &Piece::Apart(by_core.into_values().collect())).await;
+            return send(responder, &ReadMessage::SplitByCore(by_core.into_values().collect())).await;
         }
         let Some((core, shards)) = by_core.pop_first() else {
-            return send(answer, &Piece::Chunks { chunks: Vec::new(), is_last: true, peak_bytes: 0 }).await;
+            return send(
+                responder,
+                &ReadMessage::Chunks { chunks: Vec::new(), is_last: true, peak_bytes: 0 },
+            )
+            .await;
         };
         request.shards = shards;
-        let begun =
-            while_working(self.cores.runtime(), self.cores.scan(vec![(core, request)], true), answer).await?;
-        let mut stream = match begun {
+        let started =
+            with_keepalive(self.cores.runtime(), self.cores.scan(vec![(core, request)], true), responder)
+                .await?;
+        let mut stream = match started {
             // A scan on one core has exactly one stream.
             Ok(mut streams) => streams.remove(0),
-            Err(error) => return send(answer, &Piece::Failed(error)).await,
+            Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
         };
         loop {
-            let piece = match while_working(self.cores.runtime(), stream.next_piece(), answer).await? {
-                Ok(piece) => piece,
-                Err(error) => return send(answer, &Piece::Failed(error)).await,
+            let message = match with_keepalive(self.cores.runtime(), stream.next_batch(), responder).await? {
+                Ok(message) => message,
+                Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
             };
-            let is_last = piece.is_last;
-            let piece = Piece::Chunks { chunks: piece.chunks, is_last, peak_bytes: piece.peak_bytes };
+            let is_last = message.is_last;
+            let message =
+                ReadMessage::Chunks { chunks: message.chunks, is_last, peak_bytes: message.peak_bytes };
             if is_last {
                 // Frees the scan's memory before the coordinator receives the last chunk.
                 drop(stream);
-                return send(answer, &piece).await;
+                return send(responder, &message).await;
             }
-            send(answer, &piece).await?;
+            send(responder, &message).await?;
         }
     }
 
-    async fn serve_catalog(&self, question: CatalogQuestion, answer: &mut dyn Answer) -> Sent {
-        let CatalogQuestion { known, lack_max, request } = question;
-        if !self.may_answer(lack_max).await {
-            return send(answer, &Piece::Behind).await;
+    async fn serve_schema_query(
+        &self,
+        rpc: RemoteSchemaRequest,
+        responder: &mut dyn Responder,
+    ) -> SendResult {
+        let RemoteSchemaRequest { cached_version, staleness_max, request } = rpc;
+        if !self.is_fresh_enough(staleness_max).await {
+            return send(responder, &ReadMessage::Stale).await;
         }
-        let changes = self.cores.schema_changes();
-        let replies = if known == Some(changes) {
+        let schema_version = self.cores.schema_changes();
+        let replies = if cached_version == Some(schema_version) {
             None
         } else {
-            let replies = async { self.catalog_here(self.here(&request.shards)?, &request).await };
-            match while_working(self.cores.runtime(), replies, answer).await? {
+            let replies =
+                async { self.query_local_schema(self.group_by_core(&request.shards)?, &request).await };
+            match with_keepalive(self.cores.runtime(), replies, responder).await? {
                 Ok(replies) => Some(replies),
-                Err(error) => return send(answer, &Piece::Failed(error)).await,
+                Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
             }
         };
-        let bytes = bytes_of(&CatalogAnswer { changes, replies });
+        let bytes = encode(&RemoteSchemaResponse { schema_version, replies });
         let mut parts = bytes.chunks(PART_BYTES).peekable();
         while let Some(part) = parts.next() {
-            let piece = Piece::Part { bytes: part.to_vec(), is_last: parts.peek().is_none() };
-            send(answer, &piece).await?;
+            let message = ReadMessage::Part { bytes: part.to_vec(), is_last: parts.peek().is_none() };
+            send(responder, &message).await?;
         }
         Ok(())
     }
 
-    async fn may_answer(&self, lack_max: u64) -> bool {
-        if lack_max == Lag::RETURNING {
+    async fn is_fresh_enough(&self, staleness_max: u64) -> bool {
+        if staleness_max == ClusterProgress::MAX_STALENESS {
             // The coordinator has no better replica.
-            self.until(HINTS_MAX, || !self.expects_hints()).await;
+            self.wait_until(HINT_WAIT_MAX, || !self.expects_hints()).await;
         }
         // With stale metadata, this node could be unaware of a delete.
-        let is_current = lack_max > 0 || self.until(NEWS_MAX, || self.has_the_news()).await;
-        is_current && self.own_lack() <= lack_max && self.deletes_are_done().await
+        let is_current = staleness_max > 0 || self.wait_until(META_WAIT_MAX, || self.is_meta_current()).await;
+        is_current && self.local_staleness() <= staleness_max && self.wait_for_deletes().await
     }
 
     /// Groups shards by local core and skips dropped shards. Fails if a shard has moved to another node, so
     /// that the coordinator tries another replica.
-    fn here(&self, shards: &[ShardRef]) -> EngineResult<ByCore> {
+    fn group_by_core(&self, shards: &[ShardRef]) -> EngineResult<ShardsByCore> {
         let placements = self.placements();
-        let mut by_core = ByCore::new();
+        let mut by_core = ShardsByCore::new();
         for shard in shards {
             if let Some(core) = placements.get(&shard.shard) {
                 by_core.entry(*core).or_default().push(*shard);
@@ -135,6 +147,6 @@ impl FanOut {
 }
 
 /// Decodes a request body. Responds with "unsupported" if another release encoded it in an unknown format.
-fn read<T: Coded>(body: &[u8], answer: &mut dyn Answer) -> Option<T> {
-    whole(body).inspect_err(|_| answer.unsupported()).ok()
+fn decode_request<T: BinaryCodec>(body: &[u8], responder: &mut dyn Responder) -> Option<T> {
+    decode_exact(body).inspect_err(|_| responder.unsupported()).ok()
 }

@@ -8,142 +8,147 @@
 use std::rc::Rc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::binary::bytes_of;
+use tidemark_engine::model::binary::encode;
 use tidemark_engine::model::{NodeId, ShardId};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 
-use super::core_pruning::TagCores;
+use super::core_pruning::TagCoreIndex;
 
 /// The approximate cache capacity per core. The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 4 << 20;
 
 /// The approximate size limits for one cached reply and one cached [`TagCoreIndex`].
-const ANSWER_BYTES_MAX: usize = 256 << 10;
-const TAG_CORES_BYTES_MAX: usize = 1 << 20;
+const REPLY_BYTES_MAX: usize = 256 << 10;
+const TAG_INDEX_BYTES_MAX: usize = 1 << 20;
 
 /// The size limit for a key that includes a series filter. It is small because there can be many such keys.
-const CONDITION_BYTES_MAX: usize = 1 << 10;
+const FILTERED_KEY_BYTES_MAX: usize = 1 << 10;
 
 /// The estimated memory overhead per cached name.
-const NAME_BYTES: usize = 32;
+const NAME_OVERHEAD_BYTES: usize = 32;
 
 /// Identifies a lookup of one measurement in a set of shards.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct Question {
+pub struct SchemaCacheKey {
     /// The node that serves the lookup.
     pub node: NodeId,
     pub measurement: Vec<u8>,
     pub shards: Vec<ShardId>,
-    pub what: What,
+    pub kind: LookupKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum What {
+pub enum LookupKind {
     Schema,
     /// Series keys, with a limit per core.
     Series(u64),
     /// Series keys that match a filter, with the limit and the encoded filter.
-    SeriesWith(u64, Vec<u8>),
-    TagCores,
+    FilteredSeries(u64, Vec<u8>),
+    TagIndex,
 }
 
 #[derive(Debug, Clone)]
-pub enum Answer {
-    Catalog(CatalogReply),
-    TagCores(Rc<TagCores>),
+pub enum CachedValue {
+    Reply(SchemaQueryReply),
+    TagIndex(Rc<TagCoreIndex>),
 }
 
 /// The schema cache of one core.
 #[derive(Default)]
-pub struct Kept {
-    answers: HashMap<Question, KeptAnswer>,
+pub struct SchemaCache {
+    entries: HashMap<SchemaCacheKey, CacheEntry>,
     bytes: usize,
 }
 
-struct KeptAnswer {
+struct CacheEntry {
     /// The node's [`Cores::schema_changes`](crate::cores::Cores::schema_changes) counter, read before the
     /// lookup.
-    changes: u64,
+    schema_version: u64,
     bytes: usize,
-    answer: Answer,
+    value: CachedValue,
 }
 
-impl Question {
+impl SchemaCacheKey {
     /// Returns the cache key for a request, or `None` if its reply is not cacheable.
-    pub fn of(request: &CatalogRequest, node: NodeId, shards: impl Iterator<Item = ShardId>) -> Option<Self> {
+    pub fn for_request(
+        request: &SchemaQuery,
+        node: NodeId,
+        shards: impl Iterator<Item = ShardId>,
+    ) -> Option<Self> {
         let Some([measurement]) = request.measurements.as_deref() else { return None };
-        let what = match request.what {
+        let kind = match request.kind {
             _ if request.series.is_some() => return None,
-            CatalogKind::Schema => What::Schema,
-            CatalogKind::Series => What::Series(request.limit),
+            SchemaQueryKind::Schema => LookupKind::Schema,
+            SchemaQueryKind::Series => LookupKind::Series(request.limit),
             _ => return None,
         };
-        Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), what })
+        Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), kind })
     }
 
     /// Returns the cache key for a request to another node. Filtered series lookups are cacheable too,
     /// because repeating them remotely costs more than a cache lookup.
-    pub fn of_other(
-        request: &CatalogRequest,
+    pub fn for_remote_request(
+        request: &SchemaQuery,
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
     ) -> Option<Self> {
-        let (Some(condition), CatalogKind::Series) = (&request.series, &request.what) else {
-            return Self::of(request, node, shards);
+        let (Some(condition), SchemaQueryKind::Series) = (&request.series, &request.kind) else {
+            return Self::for_request(request, node, shards);
         };
-        let what = What::SeriesWith(request.limit, bytes_of(condition));
-        let whole = Self::of(&CatalogRequest { series: None, ..request.clone() }, node, shards)?;
-        Some(Self { what, ..whole }).filter(|question| question.bytes() <= CONDITION_BYTES_MAX)
+        let kind = LookupKind::FilteredSeries(request.limit, encode(condition));
+        let unfiltered = Self::for_request(&SchemaQuery { series: None, ..request.clone() }, node, shards)?;
+        Some(Self { kind, ..unfiltered }).filter(|key| key.bytes() <= FILTERED_KEY_BYTES_MAX)
     }
 
     fn bytes(&self) -> usize {
-        let condition = if let What::SeriesWith(_, condition) = &self.what { condition.len() } else { 0 };
-        self.measurement.len() + 8 * self.shards.len() + condition + 4 * NAME_BYTES
+        let condition =
+            if let LookupKind::FilteredSeries(_, condition) = &self.kind { condition.len() } else { 0 };
+        self.measurement.len() + 8 * self.shards.len() + condition + 4 * NAME_OVERHEAD_BYTES
     }
 }
 
-impl Answer {
+impl CachedValue {
     /// Returns the approximate size in bytes, or `None` if the value is too large or not cacheable.
     fn bytes(&self) -> Option<usize> {
         let (bytes, max) = match self {
-            Self::Catalog(CatalogReply::Schema(schemas)) => {
+            Self::Reply(SchemaQueryReply::Schema(schemas)) => {
                 let names = schemas.iter().flat_map(|schema| {
                     let fields = schema.fields.iter().map(|field| &field.0);
                     fields.chain(&schema.tag_keys).chain([&schema.measurement])
                 });
-                (names.map(|name| NAME_BYTES + name.len()).sum(), ANSWER_BYTES_MAX)
+                (names.map(|name| NAME_OVERHEAD_BYTES + name.len()).sum(), REPLY_BYTES_MAX)
             }
-            Self::Catalog(CatalogReply::Series(keys)) => {
-                (keys.iter().map(|key| NAME_BYTES + key.len()).sum(), ANSWER_BYTES_MAX)
+            Self::Reply(SchemaQueryReply::Series(keys)) => {
+                (keys.iter().map(|key| NAME_OVERHEAD_BYTES + key.len()).sum(), REPLY_BYTES_MAX)
             }
-            Self::Catalog(_) => return None,
-            Self::TagCores(known) => (known.bytes(), TAG_CORES_BYTES_MAX),
+            Self::Reply(_) => return None,
+            Self::TagIndex(index) => (index.bytes(), TAG_INDEX_BYTES_MAX),
         };
         (bytes <= max).then_some(bytes)
     }
 }
 
-impl Kept {
+impl SchemaCache {
     /// Returns the cached value if it was stored at `schema_version`.
-    pub fn get(&self, question: &Question, changes: u64) -> Option<&Answer> {
-        let kept = self.answers.get(question).filter(|kept| kept.changes == changes)?;
-        Some(&kept.answer)
+    pub fn get(&self, key: &SchemaCacheKey, schema_version: u64) -> Option<&CachedValue> {
+        let entry = self.entries.get(key).filter(|entry| entry.schema_version == schema_version)?;
+        Some(&entry.value)
     }
 
     /// Returns the cached value and its schema version, even if it may be stale.
-    pub fn last(&self, question: &Question) -> Option<(u64, Answer)> {
-        self.answers.get(question).map(|kept| (kept.changes, kept.answer.clone()))
+    pub fn get_unchecked(&self, key: &SchemaCacheKey) -> Option<(u64, CachedValue)> {
+        self.entries.get(key).map(|entry| (entry.schema_version, entry.value.clone()))
     }
 
     /// Caches a value, replacing any previous one. Does nothing if the value is too large.
-    pub fn keep(&mut self, question: Question, changes: u64, answer: Answer) {
-        let Some(bytes) = answer.bytes().map(|bytes| bytes + question.bytes()) else { return };
+    pub fn insert(&mut self, key: SchemaCacheKey, schema_version: u64, value: CachedValue) {
+        let Some(bytes) = value.bytes().map(|bytes| bytes + key.bytes()) else { return };
         if self.bytes + bytes > BYTES_MAX {
             *self = Self::default();
         }
         self.bytes += bytes;
-        if let Some(before) = self.answers.insert(question, KeptAnswer { changes, bytes, answer }) {
-            self.bytes -= before.bytes;
+        if let Some(replaced) = self.entries.insert(key, CacheEntry { schema_version, bytes, value }) {
+            self.bytes -= replaced.bytes;
         }
     }
 }
@@ -154,65 +159,69 @@ mod tests {
 
     use super::*;
 
-    fn question(measurement: &str) -> Question {
+    fn cache_key(measurement: &str) -> SchemaCacheKey {
         let (node, measurement) = (NodeId(1), measurement.into());
-        Question { node, measurement, shards: vec![ShardId(1)], what: What::Series(0) }
+        SchemaCacheKey { node, measurement, shards: vec![ShardId(1)], kind: LookupKind::Series(0) }
     }
 
-    fn keep(kept: &mut Kept, measurement: &str, key_bytes: usize) {
-        let reply = CatalogReply::Series(vec![vec![b'k'; key_bytes]]);
-        kept.keep(question(measurement), 1, Answer::Catalog(reply));
+    fn insert_series(cache: &mut SchemaCache, measurement: &str, key_bytes: usize) {
+        let reply = SchemaQueryReply::Series(vec![vec![b'k'; key_bytes]]);
+        cache.insert(cache_key(measurement), 1, CachedValue::Reply(reply));
     }
 
     #[test]
-    fn answers_are_kept_up_to_a_number_of_bytes_and_the_latest_of_a_question_alone() {
-        let mut kept = Kept::default();
-        keep(&mut kept, "m", 1_000);
-        let bytes = kept.bytes;
-        keep(&mut kept, "m", 1_000);
-        assert_eq!((kept.answers.len(), kept.bytes), (1, bytes), "one entry per key");
-        keep(&mut kept, "large", ANSWER_BYTES_MAX);
-        assert_eq!(kept.answers.len(), 1, "an oversized reply is not cached");
+    fn cache_is_bounded_and_replaces_entries() {
+        let mut cache = SchemaCache::default();
+        insert_series(&mut cache, "m", 1_000);
+        let bytes = cache.bytes;
+        insert_series(&mut cache, "m", 1_000);
+        assert_eq!((cache.entries.len(), cache.bytes), (1, bytes), "one entry per key");
+        insert_series(&mut cache, "large", REPLY_BYTES_MAX);
+        assert_eq!(cache.entries.len(), 1, "an oversized reply is not cached");
         let many = BYTES_MAX / 100_000 + 2;
         for number in 0..many {
-            keep(&mut kept, &format!("m{number}"), 100_000);
-            assert!(kept.bytes <= BYTES_MAX);
+            insert_series(&mut cache, &format!("m{number}"), 100_000);
+            assert!(cache.bytes <= BYTES_MAX);
         }
-        assert!(kept.answers.len() < many && kept.answers.contains_key(&question(&format!("m{}", many - 1))));
+        assert!(
+            cache.entries.len() < many && cache.entries.contains_key(&cache_key(&format!("m{}", many - 1)))
+        );
     }
 
     #[test]
-    fn an_answer_holds_until_something_has_changed() {
-        let mut kept = Kept::default();
-        keep(&mut kept, "m", 1);
-        assert!(kept.get(&question("m"), 1).is_some());
-        assert!(kept.get(&question("m"), 2).is_none() && kept.get(&question("other"), 1).is_none());
-        let (changes, _) = kept.last(&question("m")).expect("the entry is still cached");
-        assert_eq!(changes, 1);
-        let of_another = Question { node: NodeId(2), ..question("m") };
-        assert!(kept.last(&of_another).is_none(), "entries are per node");
+    fn entry_is_valid_until_schema_version_changes() {
+        let mut cache = SchemaCache::default();
+        insert_series(&mut cache, "m", 1);
+        assert!(cache.get(&cache_key("m"), 1).is_some());
+        assert!(cache.get(&cache_key("m"), 2).is_none() && cache.get(&cache_key("other"), 1).is_none());
+        let (schema_version, _) = cache.get_unchecked(&cache_key("m")).expect("the entry is still cached");
+        assert_eq!(schema_version, 1);
+        let other_node_key = SchemaCacheKey { node: NodeId(2), ..cache_key("m") };
+        assert!(cache.get_unchecked(&other_node_key).is_none(), "entries are per node");
     }
 
     #[test]
-    fn answers_with_a_condition_on_tags_are_kept_of_other_nodes_alone() {
-        let request = |series| CatalogRequest {
+    fn filtered_lookups_are_cached_only_for_remote_nodes() {
+        let request = |series| SchemaQuery {
             shards: Vec::new(),
             measurements: Some(vec![b"m".to_vec()]),
             time: TimeRange::ALL,
             series,
-            what: CatalogKind::Series,
+            kind: SchemaQueryKind::Series,
             limit: 7,
             budget_bytes: 0,
         };
         let shards = || [ShardId(1)].into_iter();
         let is_a = TagFilter::Equal { name: b"t".to_vec(), value: b"a".to_vec() };
-        let of_all = Question::of(&request(None), NodeId(1), shards());
-        assert!(of_all.is_some_and(|found| found.what == What::Series(7)));
-        let (of_a, long) = (request(Some(is_a)), "x".repeat(CONDITION_BYTES_MAX).into_bytes());
-        assert!(Question::of(&of_a, NodeId(1), shards()).is_none());
-        let of_other = Question::of_other(&of_a, NodeId(1), shards());
-        assert!(of_other.is_some_and(|found| matches!(found.what, What::SeriesWith(7, _))));
-        let is_long = TagFilter::Equal { name: b"t".to_vec(), value: long };
-        assert!(Question::of_other(&request(Some(is_long)), NodeId(1), shards()).is_none());
+        let unfiltered_key = SchemaCacheKey::for_request(&request(None), NodeId(1), shards());
+        assert!(unfiltered_key.is_some_and(|found| found.kind == LookupKind::Series(7)));
+        let (filtered_request, long) = (request(Some(is_a)), "x".repeat(FILTERED_KEY_BYTES_MAX).into_bytes());
+        assert!(SchemaCacheKey::for_request(&filtered_request, NodeId(1), shards()).is_none());
+        let remote_key = SchemaCacheKey::for_remote_request(&filtered_request, NodeId(1), shards());
+        assert!(remote_key.is_some_and(|found| matches!(found.kind, LookupKind::FilteredSeries(7, _))));
+        let long_filter = TagFilter::Equal { name: b"t".to_vec(), value: long };
+        assert!(
+            SchemaCacheKey::for_remote_request(&request(Some(long_filter)), NodeId(1), shards()).is_none()
+        );
     }
 }

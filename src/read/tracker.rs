@@ -7,14 +7,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_query::control::{Control, End};
+use tidemark_query::control::{CancelReason, Control};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Gauges;
 
 use crate::cores::{KillOutcome, QueryInfo};
 
 /// The extra slots above the concurrency limit that are reserved for administrators.
-const ADMINISTRATOR_PLACES: u64 = 1;
+const ADMIN_RESERVED_SLOTS: u64 = 1;
 
 /// The running queries of one core; cheap to clone.
 #[derive(Clone)]
@@ -22,8 +22,8 @@ pub struct Tracker(Rc<Inner>);
 
 struct Inner {
     running: RefCell<BTreeMap<u64, Running>>,
-    next: Cell<u64>,
-    step: u64,
+    next_id: Cell<u64>,
+    id_step: u64,
     core: usize,
     /// Queries running on each core of the node.
     counts: Gauges,
@@ -33,13 +33,13 @@ struct Inner {
 
 /// Determines how the concurrency limit applies to a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    Usual,
+pub enum AdmissionClass {
+    Normal,
     /// May use the slots reserved for administrators.
     Administrator,
     /// Never rejected and not counted. Statements that inspect the server or kill a query are exempt so that
     /// an overloaded server can be diagnosed.
-    Free,
+    Exempt,
 }
 
 struct Running {
@@ -51,14 +51,14 @@ struct Running {
 }
 
 /// A guard that unregisters a running query when dropped.
-pub struct Tracked {
+pub struct QueryGuard {
     inner: Rc<Inner>,
     id: u64,
     /// Whether the query counts toward the concurrency limit.
     is_counted: bool,
 }
 
-impl Drop for Tracked {
+impl Drop for QueryGuard {
     fn drop(&mut self) {
         self.inner.running.borrow_mut().remove(&self.id);
         if self.is_counted {
@@ -67,14 +67,14 @@ impl Drop for Tracked {
     }
 }
 
-impl Tracked {
+impl QueryGuard {
     pub fn id(&self) -> u64 {
         self.id
     }
 
     /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
     /// it cannot be listed earlier.
-    pub fn name(&self, text: String) {
+    pub fn set_text(&self, text: String) {
         if let Some(query) = self.inner.running.borrow_mut().get_mut(&self.id) {
             query.text = text;
         }
@@ -86,8 +86,8 @@ impl Tracker {
     pub fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
         Self(Rc::new(Inner {
             running: RefCell::default(),
-            next: Cell::new(core as u64 + 1),
-            step: counts.len() as u64,
+            next_id: Cell::new(core as u64 + 1),
+            id_step: counts.len() as u64,
             core,
             counts,
             queries_max,
@@ -100,29 +100,29 @@ impl Tracker {
         database: &str,
         control: Control,
         now_ns: u64,
-        standing: Standing,
-    ) -> Result<Tracked> {
+        class: AdmissionClass,
+    ) -> Result<QueryGuard> {
         let inner = &self.0;
         let running = inner.counts.sum();
-        let places = match standing {
-            Standing::Usual => inner.queries_max,
-            Standing::Administrator => inner.queries_max + ADMINISTRATOR_PLACES,
-            Standing::Free => u64::MAX,
+        let slots = match class {
+            AdmissionClass::Normal => inner.queries_max,
+            AdmissionClass::Administrator => inner.queries_max + ADMIN_RESERVED_SLOTS,
+            AdmissionClass::Exempt => u64::MAX,
         };
-        if inner.queries_max > 0 && running >= places {
+        if inner.queries_max > 0 && running >= slots {
             let text = format!("max-concurrent-queries limit exceeded({running}, {})", inner.queries_max);
             return Err(QueryError::statement(text));
         }
-        let id = inner.next.get();
-        inner.next.set(id + inner.step);
+        let id = inner.next_id.get();
+        inner.next_id.set(id + inner.id_step);
         let (text, database) = (String::new(), database.to_owned());
         let query = Running { text, database, started_ns: now_ns, control };
         inner.running.borrow_mut().insert(id, query);
-        let is_counted = standing != Standing::Free;
+        let is_counted = class != AdmissionClass::Exempt;
         if is_counted {
             inner.counts.add(inner.core, 1);
         }
-        Ok(Tracked { inner: Rc::clone(inner), id, is_counted })
+        Ok(QueryGuard { inner: Rc::clone(inner), id, is_counted })
     }
 
     pub fn list(&self, now_ns: u64) -> Vec<QueryInfo> {
@@ -132,7 +132,7 @@ impl Tracker {
             text: query.text.clone(),
             database: query.database.clone(),
             duration_ns: now_ns.saturating_sub(query.started_ns),
-            is_killed: query.control.is_ended(),
+            is_killed: query.control.is_canceled(),
             memory_bytes: query.control.peak_bytes(),
         };
         running.iter().map(info).collect()
@@ -142,18 +142,18 @@ impl Tracker {
     pub fn kill(&self, id: u64) -> KillOutcome {
         match self.0.running.borrow().get(&id) {
             None => KillOutcome::Unknown,
-            Some(query) if query.control.is_ended() => KillOutcome::AlreadyKilled,
+            Some(query) if query.control.is_canceled() => KillOutcome::AlreadyKilled,
             Some(query) => {
-                query.control.end(End::Killed);
+                query.control.cancel(CancelReason::Killed);
                 KillOutcome::Killed
             }
         }
     }
 
     /// Cancels all queries for shutdown.
-    pub fn end_all(&self) {
+    pub fn cancel_all(&self) {
         for query in self.0.running.borrow().values() {
-            query.control.end(End::Shutdown);
+            query.control.cancel(CancelReason::Shutdown);
         }
     }
 }
@@ -165,18 +165,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_listed_killed_once_and_gone_when_it_ends() {
+    fn query_is_listed_killed_once_and_removed_on_drop() {
         let tracker = Tracker::new(1, Gauges::new(3), 0);
         let control = Control::new(Limits::default());
-        let first = tracker.begin("db", control.clone(), 10, Standing::Usual).unwrap();
-        first.name("SELECT 1".to_owned());
+        let first = tracker.begin("db", control.clone(), 10, AdmissionClass::Normal).unwrap();
+        first.set_text("SELECT 1".to_owned());
         let other = Control::new(Limits::default());
-        let second = tracker.begin("db", other, 20, Standing::Usual).unwrap();
+        let second = tracker.begin("db", other, 20, AdmissionClass::Normal).unwrap();
         assert_eq!((first.id(), second.id()), (2, 5));
         let listed = &tracker.list(15)[0];
         assert_eq!((listed.text.as_str(), listed.duration_ns), ("SELECT 1", 5));
         assert_eq!(tracker.kill(2), KillOutcome::Killed);
-        assert!(control.is_ended());
+        assert!(control.is_canceled());
         assert_eq!(tracker.kill(2), KillOutcome::AlreadyKilled);
         assert_eq!(tracker.kill(3), KillOutcome::Unknown);
         drop(first);
@@ -184,21 +184,20 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_of_the_node_there_is_a_place_for_an_administrator_and_looking_is_free() {
+    fn admin_and_exempt_queries_may_exceed_the_limit() {
         let counts = Gauges::new(2);
         let trackers = [Tracker::new(0, counts.clone(), 2), Tracker::new(1, counts, 2)];
-        let begin =
-            |core: usize, standing| trackers[core].begin("", Control::new(Limits::default()), 0, standing);
-        let held = [begin(0, Standing::Usual).unwrap(), begin(1, Standing::Usual).unwrap()];
-        let refused = "max-concurrent-queries limit exceeded(2, 2)";
-        assert!(begin(1, Standing::Usual).is_err_and(|error| error.to_string() == refused));
-        let administrator = begin(1, Standing::Administrator).unwrap();
-        assert!(begin(0, Standing::Administrator).is_err());
-        let looking = [begin(0, Standing::Free).unwrap(), begin(1, Standing::Free).unwrap()];
+        let begin = |core: usize, class| trackers[core].begin("", Control::new(Limits::default()), 0, class);
+        let held = [begin(0, AdmissionClass::Normal).unwrap(), begin(1, AdmissionClass::Normal).unwrap()];
+        let limit_error = "max-concurrent-queries limit exceeded(2, 2)";
+        assert!(begin(1, AdmissionClass::Normal).is_err_and(|error| error.to_string() == limit_error));
+        let administrator = begin(1, AdmissionClass::Administrator).unwrap();
+        assert!(begin(0, AdmissionClass::Administrator).is_err());
+        let exempt = [begin(0, AdmissionClass::Exempt).unwrap(), begin(1, AdmissionClass::Exempt).unwrap()];
         drop((held, administrator));
-        let last = begin(0, Standing::Usual);
+        let last = begin(0, AdmissionClass::Normal);
         assert!(last.is_ok());
-        drop(looking);
-        assert!(begin(1, Standing::Usual).is_ok() && last.is_ok());
+        drop(exempt);
+        assert!(begin(1, AdmissionClass::Normal).is_ok() && last.is_ok());
     }
 }

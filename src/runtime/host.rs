@@ -19,16 +19,16 @@ pub struct Host {
 }
 
 /// Raises the soft resource limits, disables transparent huge pages, and returns the available resources.
-pub fn survey() -> Host {
-    refuse_huge_pages();
+pub fn detect() -> Host {
+    disable_huge_pages();
     let cpus = allowed_cpus();
-    let groups = ControlGroups::of_process();
+    let groups = ControlGroups::for_process();
     let cpu_quota = groups.cpus().unwrap_or(cpus.len()).clamp(1, cpus.len().max(1));
     Host {
         cpu_quota,
         memory_bytes: machine_memory().min(groups.memory().unwrap_or(u64::MAX)),
-        memlock_bytes: raise(libc::RLIMIT_MEMLOCK),
-        files: raise(libc::RLIMIT_NOFILE),
+        memlock_bytes: raise_limit(libc::RLIMIT_MEMLOCK),
+        files: raise_limit(libc::RLIMIT_NOFILE),
         cpus,
     }
 }
@@ -37,7 +37,7 @@ pub fn survey() -> Host {
 const FILES_FREE_MIN: usize = 8;
 
 /// Returns an error message if the process has almost run out of file descriptors.
-pub fn short_of_files() -> Option<String> {
+pub fn descriptor_shortage() -> Option<String> {
     // SAFETY: `eventfd` takes no pointers. It returns a new descriptor, which is closed below, or a negative
     // number.
     let opened: Vec<i32> =
@@ -52,17 +52,17 @@ pub fn short_of_files() -> Option<String> {
 
 /// Disables transparent huge pages. Request bodies and batches are short-lived, and zeroing 2 MB for each
 /// costs more CPU time and memory than the larger pages save.
-fn refuse_huge_pages() {
+fn disable_huge_pages() {
     // SAFETY: this `prctl` call only sets a process flag and accesses no memory. A failure changes nothing.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
 /// Nice value for auxiliary threads, which gives them about a tenth of a busy CPU.
-const BEHIND: libc::c_int = 10;
+const AUXILIARY_NICE: libc::c_int = 10;
 
 /// Lowers the calling thread's priority below that of the cores, and lets it run on all CPUs of the main
 /// thread. A thread spawned by a core would otherwise inherit that core's single CPU.
-pub fn step_behind_cores() {
+pub fn deprioritize_thread() {
     // SAFETY: the calls take integers or a CPU set on the stack with its correct size. A failure changes
     // nothing.
     unsafe {
@@ -72,8 +72,8 @@ pub fn step_behind_cores() {
             libc::sched_setaffinity(0, bytes, &cpus);
         }
         // The process may have been started with an even higher nice value.
-        let behind = libc::getpriority(libc::PRIO_PROCESS, 0).max(BEHIND);
-        libc::setpriority(libc::PRIO_PROCESS, libc::gettid() as libc::id_t, behind);
+        let nice = libc::getpriority(libc::PRIO_PROCESS, 0).max(AUXILIARY_NICE);
+        libc::setpriority(libc::PRIO_PROCESS, libc::gettid() as libc::id_t, nice);
     }
 }
 
@@ -136,7 +136,7 @@ pub fn check(host: &Host, cores: usize) -> Result<(), String> {
 
 /// Formats the error for a core that failed to start. The locked memory limit applies per user, so other
 /// processes can exhaust it.
-pub fn core_refused(host: &Host, core: usize, error: &std::io::Error) -> String {
+pub fn core_start_error(host: &Host, core: usize, error: &std::io::Error) -> String {
     format!(
         "failed to start core {core}: {error}; if this user's processes have exhausted the locked \
          memory limit ({} bytes), raise it with ulimit -l or LimitMEMLOCK=infinity, or reduce \
@@ -146,7 +146,7 @@ pub fn core_refused(host: &Host, core: usize, error: &std::io::Error) -> String 
 }
 
 /// Raises a soft limit to the hard limit and returns the resulting limit.
-fn raise(resource: libc::__rlimit_resource_t) -> u64 {
+fn raise_limit(resource: libc::__rlimit_resource_t) -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls receive a pointer to a valid local `rlimit`.
     unsafe {
@@ -184,22 +184,22 @@ fn machine_memory() -> u64 {
 struct ControlGroups {
     /// The contents of `/proc/self/cgroup`, with one `id:controllers:path` line per hierarchy. The controller
     /// list is empty for v2.
-    own: String,
+    membership: String,
     /// The directory that contains all hierarchies, normally `/sys/fs/cgroup`.
     root: PathBuf,
 }
 
 impl ControlGroups {
-    fn of_process() -> Self {
-        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        Self { own, root: PathBuf::from("/sys/fs/cgroup") }
+    fn for_process() -> Self {
+        let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Self { membership, root: PathBuf::from("/sys/fs/cgroup") }
     }
 
     /// Returns the directories of the process's cgroup and its ancestors, outermost first. In a container the
     /// path may refer to the host's hierarchy, in which case only the root directory exists.
-    fn folders(&self, resource: &str) -> Vec<PathBuf> {
+    fn dirs(&self, resource: &str) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        for line in self.own.lines() {
+        for line in self.membership.lines() {
             let mut parts = line.splitn(3, ':').skip(1);
             let (Some(resources), Some(path)) = (parts.next(), parts.next()) else { continue };
             if !resources.split(',').any(|name| name == resource) {
@@ -209,10 +209,10 @@ impl ControlGroups {
             let roots = [self.root.join(resources), self.root.join(resource)];
             let Some(root) = roots.into_iter().find(|root| root.is_dir()) else { continue };
             found.push(root.clone());
-            let mut folder = root;
+            let mut dir = root;
             for part in path.split('/').filter(|part| !part.is_empty()) {
-                folder.push(part);
-                found.push(folder.clone());
+                dir.push(part);
+                found.push(dir.clone());
             }
         }
         found
@@ -221,23 +221,23 @@ impl ControlGroups {
     /// Returns the lowest memory limit of these cgroups.
     fn memory(&self) -> Option<u64> {
         let number = |file: PathBuf| fs::read_to_string(file).ok()?.trim().parse().ok();
-        let second = self.folders("").into_iter().map(|folder| folder.join("memory.max"));
-        let first = self.folders("memory").into_iter().map(|folder| folder.join("memory.limit_in_bytes"));
-        second.chain(first).filter_map(number).min()
+        let v2 = self.dirs("").into_iter().map(|dir| dir.join("memory.max"));
+        let v1 = self.dirs("memory").into_iter().map(|dir| dir.join("memory.limit_in_bytes"));
+        v2.chain(v1).filter_map(number).min()
     }
 
     /// Returns the lowest CPU quota of these cgroups, in whole CPUs, rounded up.
     fn cpus(&self) -> Option<usize> {
         let text = |file: PathBuf| fs::read_to_string(file).ok();
-        let second = self.folders("").into_iter().filter_map(|folder| {
-            let text = text(folder.join("cpu.max"))?;
+        let v2 = self.dirs("").into_iter().filter_map(|dir| {
+            let text = text(dir.join("cpu.max"))?;
             text.trim().split_once(' ').map(|(quota, period)| (quota.to_owned(), period.to_owned()))
         });
-        let first = self.folders("cpu").into_iter().filter_map(|folder| {
-            Some((text(folder.join("cpu.cfs_quota_us"))?, text(folder.join("cpu.cfs_period_us"))?))
+        let v1 = self.dirs("cpu").into_iter().filter_map(|dir| {
+            Some((text(dir.join("cpu.cfs_quota_us"))?, text(dir.join("cpu.cfs_period_us"))?))
         });
         // An unlimited quota is "max" in v2 and -1 in v1. Neither parses as `u64`.
-        let quotas = second.chain(first).filter_map(|(quota, period)| {
+        let quotas = v2.chain(v1).filter_map(|(quota, period)| {
             let (quota, period): (u64, u64) = (quota.trim().parse().ok()?, period.trim().parse().ok()?);
             Some(quota.div_ceil(period.max(1)) as usize)
         });
@@ -251,28 +251,28 @@ mod tests {
 
     #[test]
     fn this_machine_has_a_cpu_and_memory() {
-        let host = survey();
+        let host = detect();
         assert!(!host.cpus.is_empty() && host.cpu_quota >= 1);
         assert!(host.memory_bytes > 1 << 20);
         assert!(host.files > 0);
     }
 
     #[test]
-    fn control_groups_of_both_versions_limit_processors_and_memory() {
-        let check = |own: &str, files: &[(&str, &str)], want: (Option<usize>, Option<u64>)| {
+    fn cgroup_v1_and_v2_limits_are_detected() {
+        let check = |membership: &str, files: &[(&str, &str)], want: (Option<usize>, Option<u64>)| {
             let root = tempfile::tempdir().unwrap();
             for (file, text) in files {
                 let file = root.path().join(file);
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
                 fs::write(file, text).unwrap();
             }
-            let groups = ControlGroups { own: own.to_owned(), root: root.path().to_owned() };
-            assert_eq!((groups.cpus(), groups.memory()), want, "{own}");
+            let groups = ControlGroups { membership: membership.to_owned(), root: root.path().to_owned() };
+            assert_eq!((groups.cpus(), groups.memory()), want, "{membership}");
         };
-        let second =
+        let v2 =
             [("cpu.max", "max 100000\n"), ("a/cpu.max", "150000 100000\n"), ("a/b/memory.max", "1000\n")];
-        check("0::/a/b\n", &second, (Some(2), Some(1000)));
-        let first = [
+        check("0::/a/b\n", &v2, (Some(2), Some(1000)));
+        let v1 = [
             ("cpu,cpuacct/cpu.cfs_quota_us", "-1\n"),
             ("cpu,cpuacct/cpu.cfs_period_us", "100000\n"),
             ("cpu,cpuacct/docker/x/cpu.cfs_quota_us", "200000\n"),
@@ -280,17 +280,17 @@ mod tests {
             ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
             ("memory/docker/x/memory.limit_in_bytes", "2000\n"),
         ];
-        let own = "5:memory:/docker/x\n4:cpu,cpuacct:/docker/x\n1:name=systemd:/docker/x\n0::/\n";
-        check(own, &first, (Some(2), Some(2000)));
+        let membership = "5:memory:/docker/x\n4:cpu,cpuacct:/docker/x\n1:name=systemd:/docker/x\n0::/\n";
+        check(membership, &v1, (Some(2), Some(2000)));
         // In a container, the process's cgroup is the visible root, and the hierarchy may be named after one
         // controller.
-        let seen = [("cpu/cpu.cfs_quota_us", "50000\n"), ("cpu/cpu.cfs_period_us", "100000\n")];
-        check("4:cpu,cpuacct:/docker/x\n", &seen, (Some(1), None));
+        let container = [("cpu/cpu.cfs_quota_us", "50000\n"), ("cpu/cpu.cfs_period_us", "100000\n")];
+        check("4:cpu,cpuacct:/docker/x\n", &container, (Some(1), None));
         check("", &[], (None, None));
     }
 
     #[test]
-    fn a_thread_behind_the_cores_has_all_processors_wherever_it_was_started() {
+    fn deprioritized_thread_may_use_all_cpus() {
         let all = allowed_cpus();
         let first = all[0];
         let thread = std::thread::spawn(move || {
@@ -304,18 +304,18 @@ mod tests {
                 libc::sched_setaffinity(0, size_of_val(&one), &one);
             }
             let before = (allowed_cpus(), nice());
-            step_behind_cores();
+            deprioritize_thread();
             (before, (allowed_cpus(), nice()))
         });
         let ((cpus, nice), after) = thread.join().expect("it ended");
         assert_eq!(cpus, [first]);
-        assert_eq!(after, (all, nice.max(BEHIND)));
+        assert_eq!(after, (all, nice.max(AUXILIARY_NICE)));
     }
 
     #[test]
-    fn too_little_locked_memory_is_told_with_its_remedy() {
-        let host = Host { memlock_bytes: 64 << 10, ..survey() };
-        let told = check(&host, 4).unwrap_err();
-        assert!(told.contains("ulimit -l") || told.contains("io_uring"), "{told}");
+    fn low_memlock_limit_error_suggests_a_fix() {
+        let host = Host { memlock_bytes: 64 << 10, ..detect() };
+        let message = check(&host, 4).unwrap_err();
+        assert!(message.contains("ulimit -l") || message.contains("io_uring"), "{message}");
     }
 }

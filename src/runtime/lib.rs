@@ -25,10 +25,10 @@ use std::time::Duration;
 
 /// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
 /// to 150 µs to wake up and respond to a short request.
-pub const AWAKE_MAX: Duration = Duration::from_micros(150);
+pub const SPIN_WAIT_MAX: Duration = Duration::from_micros(150);
 
 /// Time between a core's housekeeping ticks.
-const BEAT: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Selects one of a core's task queues. Each queue has its own share of the core's time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -38,7 +38,7 @@ pub enum Priority {
     /// Connections and writes.
     Ingest,
     /// Connections that send queries. Every [`Self::Query`] task also starts here.
-    Answer,
+    Interactive,
     /// Scans and the processing of their results.
     Query,
     /// Snapshots and compaction.
@@ -46,13 +46,14 @@ pub enum Priority {
 }
 
 impl Priority {
-    pub const ALL: [Self; 5] = [Self::Control, Self::Ingest, Self::Answer, Self::Query, Self::Background];
+    pub const ALL: [Self; 5] =
+        [Self::Control, Self::Ingest, Self::Interactive, Self::Query, Self::Background];
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Control => "control",
             Self::Ingest => "ingest",
-            Self::Answer => "interactive",
+            Self::Interactive => "interactive",
             Self::Query => "query",
             Self::Background => "background",
         }
@@ -62,40 +63,40 @@ impl Priority {
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// The operations behind [`Runtime`], implemented for production and for simulation.
-pub trait Door {
+pub trait RuntimeBackend {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>);
     /// See [`Runtime::spawn_transport`].
-    fn spawn_between_nodes(&self, priority: Priority, task: LocalFuture<()>) {
+    fn spawn_transport(&self, priority: Priority, task: LocalFuture<()>) {
         self.spawn(priority, task);
     }
     /// See [`Runtime::mark_idle`].
-    fn rest(&self) {}
+    fn mark_idle(&self) {}
     /// See [`Runtime::is_long_query`].
     fn is_long_query(&self) -> bool {
         false
     }
     /// See [`Runtime::mark_long_query`].
-    fn count_as_long(&self) {}
+    fn mark_long_query(&self) {}
     /// Spawns a task that is part of a long query.
     fn spawn_long_query(&self, task: LocalFuture<()>) {
         self.spawn(Priority::Query, task);
     }
     /// See [`Runtime::begin_query`].
-    fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
-        let _ = is_enough;
+    fn begin_query(&self, task: LocalFuture<()>, should_detach: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
+        let _ = should_detach;
         self.spawn(Priority::Query, task);
         Box::pin(std::future::ready(()))
     }
     /// See [`Runtime::is_lightly_loaded`].
-    fn is_calm(&self) -> bool {
+    fn is_lightly_loaded(&self) -> bool {
         false
     }
     /// See [`Runtime::stay_awake`].
     fn stay_awake(&self) {}
     fn sleep(&self, time: Duration) -> LocalFuture<()>;
     /// See [`Runtime::housekeeping_tick`].
-    fn beat(&self) -> LocalFuture<()> {
-        self.sleep(BEAT)
+    fn housekeeping_tick(&self) -> LocalFuture<()> {
+        self.sleep(HOUSEKEEPING_INTERVAL)
     }
     fn wall_ns(&self) -> i64;
     fn monotonic_ns(&self) -> u64;
@@ -106,11 +107,11 @@ pub trait Door {
 
 /// A handle to one core's executor.
 #[derive(Clone)]
-pub struct Runtime(Rc<dyn Door>);
+pub struct Runtime(Rc<dyn RuntimeBackend>);
 
 impl Runtime {
-    pub fn new(door: Rc<dyn Door>) -> Self {
-        Self(door)
+    pub fn new(backend: Rc<dyn RuntimeBackend>) -> Self {
+        Self(backend)
     }
 
     /// Spawns a task on this core. It runs until it completes or the core stops.
@@ -122,14 +123,14 @@ impl Runtime {
     ///
     /// Such a task does not keep the core awake. The traffic may be only a heartbeat, the next message takes
     /// time to arrive, and another node on the same machine may need the CPU.
-    pub fn spawn_between_nodes(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
-        self.0.spawn_between_nodes(priority, Box::pin(task));
+    pub fn spawn_transport(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn_transport(priority, Box::pin(task));
     }
 
     /// Signals that the running task has finished responding to another node. If the core has no other
     /// queries, it sleeps immediately, which frees the CPU for a requesting node on the same machine.
-    pub fn rest(&self) {
-        self.0.rest();
+    pub fn mark_idle(&self) {
+        self.0.mark_idle();
     }
 
     /// Returns whether the running task belongs to a long query. If so, the query's tasks on other cores
@@ -140,9 +141,9 @@ impl Runtime {
 
     /// Demotes the running query to a long query. Use this when other tasks have done a lot of work on its
     /// behalf.
-    pub async fn count_as_long(&self) {
+    pub async fn mark_long_query(&self) {
         if !self.is_long_query() {
-            self.0.count_as_long();
+            self.0.mark_long_query();
             futures_lite::future::yield_now().await;
         }
     }
@@ -164,16 +165,16 @@ impl Runtime {
     pub async fn begin_query(
         &self,
         task: impl Future<Output = ()> + 'static,
-        is_enough: impl Fn() -> bool + 'static,
+        should_detach: impl Fn() -> bool + 'static,
     ) {
-        self.0.begin_query(Box::pin(task), Box::new(is_enough)).await;
+        self.0.begin_query(Box::pin(task), Box::new(should_detach)).await;
     }
 
     /// Returns whether the core is running only short queries. Running queries inline and spinning only pay
     /// off in that case. With writes or long queries, each part of a query has to wait for a time slice
     /// anyway.
-    pub fn is_calm(&self) -> bool {
-        self.0.is_calm()
+    pub fn is_lightly_loaded(&self) -> bool {
+        self.0.is_lightly_loaded()
     }
 
     /// Keeps this core awake briefly because work is about to arrive.
@@ -185,10 +186,10 @@ impl Runtime {
     ///
     /// A lightly loaded core spins for a while first, because sleeping and waking up takes as long as a short
     /// query.
-    pub async fn received_soon<T>(&self, receiver: &flume::Receiver<T>) -> Option<T> {
-        if self.is_calm() {
-            let ends_ns = self.monotonic_ns() + AWAKE_MAX.as_nanos() as u64;
-            while receiver.is_empty() && !receiver.is_disconnected() && self.monotonic_ns() < ends_ns {
+    pub async fn recv_spinning<T>(&self, receiver: &flume::Receiver<T>) -> Option<T> {
+        if self.is_lightly_loaded() {
+            let deadline_ns = self.monotonic_ns() + SPIN_WAIT_MAX.as_nanos() as u64;
+            while receiver.is_empty() && !receiver.is_disconnected() && self.monotonic_ns() < deadline_ns {
                 futures_lite::future::yield_now().await;
             }
         }
@@ -196,12 +197,16 @@ impl Runtime {
     }
 
     /// Spawns a task that moves to another queue whenever `priority_cell` changes.
-    pub fn spawn_moving(&self, place: Rc<Cell<Priority>>, task: impl Future<Output = ()> + 'static) {
-        self.move_to(place, Box::pin(task));
+    pub fn spawn_with_dynamic_priority(
+        &self,
+        priority_cell: Rc<Cell<Priority>>,
+        task: impl Future<Output = ()> + 'static,
+    ) {
+        self.spawn_in_current_priority(priority_cell, Box::pin(task));
     }
 
-    fn move_to(&self, place: Rc<Cell<Priority>>, task: LocalFuture<()>) {
-        let (runtime, priority) = (self.clone(), place.get());
+    fn spawn_in_current_priority(&self, priority_cell: Rc<Cell<Priority>>, task: LocalFuture<()>) {
+        let (runtime, priority) = (self.clone(), priority_cell.get());
         let mut task = Some(task);
         self.0.spawn(
             priority,
@@ -210,11 +215,11 @@ impl Runtime {
                 if running.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
-                if place.get() == priority {
+                if priority_cell.get() == priority {
                     return Poll::Pending;
                 }
                 if let Some(task) = task.take() {
-                    runtime.move_to(place.clone(), task);
+                    runtime.spawn_in_current_priority(priority_cell.clone(), task);
                 }
                 Poll::Ready(())
             })),
@@ -251,8 +256,8 @@ impl Runtime {
     /// often, and ticks immediately when it gets work.
     ///
     /// Periodic tasks should use this instead of their own timers, because it causes no extra wakeups.
-    pub async fn beat(&self) {
-        self.0.beat().await;
+    pub async fn housekeeping_tick(&self) {
+        self.0.housekeeping_tick().await;
     }
 
     /// Returns the future's output, or `None` if `time` elapses first.
@@ -352,7 +357,7 @@ mod tests {
     #[derive(Default)]
     struct Queues(RefCell<Vec<(Priority, LocalFuture<()>)>>);
 
-    impl Door for Queues {
+    impl RuntimeBackend for Queues {
         fn spawn(&self, priority: Priority, task: LocalFuture<()>) {
             self.0.borrow_mut().push((priority, task));
         }
@@ -372,15 +377,15 @@ mod tests {
     }
 
     #[test]
-    fn a_moving_task_goes_on_in_the_queue_its_place_names() {
+    fn task_moves_to_the_queue_for_its_new_priority() {
         let queues = Rc::new(Queues::default());
         let runtime = Runtime::new(queues.clone());
-        let (place, steps) = (Rc::new(Cell::new(Priority::Ingest)), Rc::new(Cell::new(0)));
-        let (own_place, own_steps) = (place.clone(), steps.clone());
-        runtime.spawn_moving(place, async move {
-            for next in [Priority::Ingest, Priority::Answer, Priority::Ingest] {
-                own_place.set(next);
-                own_steps.set(own_steps.get() + 1);
+        let (priority_cell, steps) = (Rc::new(Cell::new(Priority::Ingest)), Rc::new(Cell::new(0)));
+        let (task_priority, task_steps) = (priority_cell.clone(), steps.clone());
+        runtime.spawn_with_dynamic_priority(priority_cell, async move {
+            for next in [Priority::Ingest, Priority::Interactive, Priority::Ingest] {
+                task_priority.set(next);
+                task_steps.set(task_steps.get() + 1);
                 futures_lite::future::yield_now().await;
             }
         });
@@ -392,8 +397,8 @@ mod tests {
                 queues.0.borrow_mut().push((priority, task));
             }
         }
-        let [ingest, answer] = [Priority::Ingest, Priority::Answer];
-        assert_eq!(seen, [ingest, ingest, answer, ingest]);
+        let [ingest, interactive] = [Priority::Ingest, Priority::Interactive];
+        assert_eq!(seen, [ingest, ingest, interactive, ingest]);
         assert_eq!(steps.get(), 3);
     }
 }

@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::{Door, LocalFuture, Priority, Runtime, mix};
+use super::{LocalFuture, Priority, Runtime, RuntimeBackend, mix};
 
 /// If this many polls happen without time advancing, the tasks are assumed to be busy-waiting forever.
-const TURNS_MAX: u64 = 2_000_000;
+const POLLS_MAX: u64 = 2_000_000;
 
 /// Where the virtual wall clock starts: 2024-01-01.
 const START_WALL_NS: i64 = 1_704_067_200_000_000_000;
@@ -29,7 +29,7 @@ pub struct Simulation(Rc<Inner>);
 #[derive(Clone)]
 pub struct Machine {
     simulation: Simulation,
-    number: u64,
+    id: u64,
     /// Offset of this machine's wall clock from the simulation's.
     ahead_ns: Rc<Cell<i64>>,
     /// While the machine is frozen, holds the wakers of the tasks that tried to run.
@@ -42,25 +42,25 @@ const NO_MACHINE: u64 = 0;
 struct Inner {
     random: Cell<u64>,
     now_ns: Cell<u64>,
-    next: Cell<u64>,
+    next_id: Cell<u64>,
     /// Maps each task ID to its machine ID and future.
     tasks: RefCell<BTreeMap<u64, (u64, LocalFuture<()>)>>,
-    machines_gone: RefCell<BTreeSet<u64>>,
+    killed_machines: RefCell<BTreeSet<u64>>,
     /// Runnable tasks. The mutex is needed only because wakers must be `Send` and `Sync`.
     ready: Arc<Mutex<Vec<u64>>>,
     timers: RefCell<BTreeMap<(u64, u64), Waker>>,
 }
 
 struct TaskWaker {
-    number: u64,
+    id: u64,
     ready: Arc<Mutex<Vec<u64>>>,
 }
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         let mut ready = self.ready.lock().expect("one thread: never poisoned");
-        if !ready.contains(&self.number) {
-            ready.push(self.number);
+        if !ready.contains(&self.id) {
+            ready.push(self.id);
         }
     }
 }
@@ -70,9 +70,9 @@ impl Simulation {
         Self(Rc::new(Inner {
             random: Cell::new(seed),
             now_ns: Cell::new(0),
-            next: Cell::new(0),
+            next_id: Cell::new(0),
             tasks: RefCell::default(),
-            machines_gone: RefCell::default(),
+            killed_machines: RefCell::default(),
             ready: Arc::default(),
             timers: RefCell::default(),
         }))
@@ -85,7 +85,7 @@ impl Simulation {
 
     pub fn machine(&self) -> Machine {
         let (ahead_ns, frozen) = Default::default();
-        Machine { simulation: self.clone(), number: self.number() + 1, ahead_ns, frozen }
+        Machine { simulation: self.clone(), id: self.allocate_id() + 1, ahead_ns, frozen }
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -102,15 +102,15 @@ impl Simulation {
                 *slot.borrow_mut() = Some(main.await);
             }),
         );
-        let (mut now_ns, mut turns) = (self.now_ns(), 0);
+        let (mut now_ns, mut polls) = (self.now_ns(), 0);
         loop {
             if let Some(value) = result.borrow_mut().take() {
                 return value;
             }
             assert!(self.step(), "BUG: deadlock: no simulated task is runnable and no timer is set");
-            turns = if self.now_ns() == now_ns { turns + 1 } else { 0 };
+            polls = if self.now_ns() == now_ns { polls + 1 } else { 0 };
             now_ns = self.now_ns();
-            assert!(turns < TURNS_MAX, "BUG: livelock: busy tasks prevent simulated time from advancing");
+            assert!(polls < POLLS_MAX, "BUG: livelock: busy tasks prevent simulated time from advancing");
         }
     }
 
@@ -126,37 +126,37 @@ impl Simulation {
                 Some(ready.swap_remove(at))
             }
         };
-        let Some(number) = chosen else {
+        let Some(id) = chosen else {
             let Some(((due_ns, _), waker)) = inner.timers.borrow_mut().pop_first() else { return false };
             inner.now_ns.set(inner.now_ns.get().max(due_ns));
             waker.wake();
             return true;
         };
-        let Some((machine, mut task)) = inner.tasks.borrow_mut().remove(&number) else { return true };
-        let waker = Waker::from(Arc::new(TaskWaker { number, ready: Arc::clone(&inner.ready) }));
+        let Some((machine, mut task)) = inner.tasks.borrow_mut().remove(&id) else { return true };
+        let waker = Waker::from(Arc::new(TaskWaker { id, ready: Arc::clone(&inner.ready) }));
         if task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
-            && !inner.machines_gone.borrow().contains(&machine)
+            && !inner.killed_machines.borrow().contains(&machine)
         {
-            inner.tasks.borrow_mut().insert(number, (machine, task));
+            inner.tasks.borrow_mut().insert(id, (machine, task));
         }
         true
     }
 
     fn start(&self, machine: u64, task: LocalFuture<()>) {
-        if self.0.machines_gone.borrow().contains(&machine) {
+        if self.0.killed_machines.borrow().contains(&machine) {
             return;
         }
-        let number = self.number();
-        self.0.tasks.borrow_mut().insert(number, (machine, task));
-        self.0.ready.lock().expect("one thread: never poisoned").push(number);
+        let id = self.allocate_id();
+        self.0.tasks.borrow_mut().insert(id, (machine, task));
+        self.0.ready.lock().expect("one thread: never poisoned").push(id);
     }
 
-    fn number(&self) -> u64 {
-        self.0.next.replace(self.0.next.get() + 1)
+    fn allocate_id(&self) -> u64 {
+        self.0.next_id.replace(self.0.next_id.get() + 1)
     }
 }
 
-impl Door for Simulation {
+impl RuntimeBackend for Simulation {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
         self.start(NO_MACHINE, task);
     }
@@ -164,12 +164,12 @@ impl Door for Simulation {
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
         let inner = Rc::clone(&self.0);
         let due_ns = inner.now_ns.get() + time.as_nanos() as u64;
-        let number = self.number();
+        let id = self.allocate_id();
         Box::pin(poll_fn(move |cx| {
             if inner.now_ns.get() >= due_ns {
                 return Poll::Ready(());
             }
-            inner.timers.borrow_mut().insert((due_ns, number), cx.waker().clone());
+            inner.timers.borrow_mut().insert((due_ns, id), cx.waker().clone());
             Poll::Pending
         }))
     }
@@ -202,9 +202,9 @@ impl Machine {
     /// Drops all of the machine's tasks, including any that are spawned later.
     pub fn kill(&self) {
         let inner = &self.simulation.0;
-        inner.machines_gone.borrow_mut().insert(self.number);
+        inner.killed_machines.borrow_mut().insert(self.id);
         let mut tasks = inner.tasks.borrow_mut();
-        let own = tasks.extract_if(.., |_, (machine, _)| *machine == self.number).collect::<Vec<_>>();
+        let own = tasks.extract_if(.., |_, (machine, _)| *machine == self.id).collect::<Vec<_>>();
         drop(tasks);
         drop(own);
     }
@@ -223,7 +223,7 @@ impl Machine {
     }
 
     /// Wraps `work` so that it is paused while the machine is frozen.
-    pub fn hosting<F: Future + Unpin>(&self, mut work: F) -> impl Future<Output = F::Output> + use<F> {
+    pub fn freezable<F: Future + Unpin>(&self, mut work: F) -> impl Future<Output = F::Output> + use<F> {
         let frozen = Rc::clone(&self.frozen);
         poll_fn(move |cx| {
             if let Some(waiting) = &mut *frozen.borrow_mut() {
@@ -235,9 +235,9 @@ impl Machine {
     }
 }
 
-impl Door for Machine {
+impl RuntimeBackend for Machine {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
-        self.simulation.start(self.number, Box::pin(self.hosting(task)));
+        self.simulation.start(self.id, Box::pin(self.freezable(task)));
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
@@ -275,8 +275,8 @@ mod tests {
                 let (sender, runtime) = (sender.clone(), runtime.clone());
                 let sleeper = runtime.clone();
                 runtime.spawn(Priority::Query, async move {
-                    for turn in 0..4 {
-                        sleeper.sleep(Duration::from_millis(turn * 10)).await;
+                    for round in 0..4 {
+                        sleeper.sleep(Duration::from_millis(round * 10)).await;
                         let _ = sender.send_async((task, sleeper.monotonic_ms())).await;
                     }
                 });
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_gives_one_order_and_time_is_virtual() {
+    fn seed_determines_task_order_and_time_is_virtual() {
         assert_eq!(trace(7), trace(7));
         assert!((0..20).any(|seed| trace(seed) != trace(7)), "the seed chooses the order");
         let last = trace(3).last().copied().unwrap();
@@ -299,9 +299,9 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_killed_takes_all_its_tasks_along_and_no_others() {
-        struct Ends(Runtime, Rc<Cell<u32>>);
-        impl Drop for Ends {
+    fn killing_a_machine_drops_only_its_tasks() {
+        struct SpawnsOnDrop(Runtime, Rc<Cell<u32>>);
+        impl Drop for SpawnsOnDrop {
             fn drop(&mut self) {
                 let count = Rc::clone(&self.1);
                 self.0.spawn(Priority::Control, async move { count.set(count.get() + 100) });
@@ -312,11 +312,11 @@ mod tests {
         let (machine, runtime, count) = (simulation.machine(), simulation.runtime(), Rc::new(Cell::new(0)));
         simulation.block_on(async move {
             for runtime in [machine.runtime(), runtime.clone()] {
-                let ends = Ends(runtime.clone(), Rc::clone(&count));
+                let guard = SpawnsOnDrop(runtime.clone(), Rc::clone(&count));
                 let sleeping = runtime.clone();
                 runtime.spawn(Priority::Query, async move {
                     sleeping.sleep(Duration::from_secs(1)).await;
-                    drop(ends);
+                    drop(guard);
                 });
             }
             runtime.sleep(Duration::from_millis(1)).await;
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_ends_what_takes_too_long() {
+    fn timeout_cancels_a_slow_future() {
         let simulation = Simulation::new(1);
         let runtime = simulation.runtime();
         simulation.block_on(async move {

@@ -19,44 +19,44 @@ use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
 use tidemark_query::Reject;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::bootstrap::join::About;
+use super::bootstrap::join::NodeDescriptor;
 use super::bootstrap::open::{Disks, Started, start};
-use super::process::recent_logs::Recent;
-use super::rpc_listener::Calls;
-use super::tls::certificates::{Certificates, Shown};
+use super::process::recent_logs::RecentWarnings;
+use super::rpc_listener::RpcDispatcher;
+use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{inputs, rpc_listener};
-use crate::cluster::replication::remote_write::Writes;
-use crate::cluster::{Access, Greeter, Nodes, Peers};
+use crate::cluster::replication::remote_write::ReplicaService;
+use crate::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{Core, CoreSetup};
 use crate::cores::{
-    CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount,
+    CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementStats, TaggedStats,
 };
 use crate::http::{AccessLog, Http};
 use crate::service::continuous_query::{self, RunRequest};
-use crate::service::rejects::{Gathered, Rejects};
+use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention};
 use crate::stats::history::History;
 
 /// How long shutdown waits for in-flight requests.
-const FINISH_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// RPC requests get their own memory budget: the HTTP body budget divided by this number.
-const NODES_SHARE: u64 = 2;
+const RPC_MEMORY_DIVISOR: u64 = 2;
 
 /// How long a store may spend flushing its caches at shutdown.
-const CLOSE_MAX: Duration = Duration::from_secs(15);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between idle checks while any connection is active.
-const QUIET_LOOKS: Duration = Duration::from_millis(250);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
 const RUN_REQUESTS_MAX: usize = 16;
 
 /// Time limit for a client's TLS handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay after a failed accept, since the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -72,9 +72,9 @@ pub enum Event {
 
 /// A command from the control thread to a core.
 #[derive(Clone)]
-pub enum Order {
+pub enum ControlCommand {
     /// Use these certificates for new connections.
-    Show(Certificates),
+    ReloadCertificates(Certificates),
     /// Stop accepting requests and finish those in flight.
     Finish,
     /// Close the store.
@@ -92,60 +92,61 @@ pub struct Sockets {
 }
 
 /// A core's startup state, which is moved to its thread.
-pub struct CoreLife {
+pub struct CoreMain {
     pub config: Config,
     pub setup: CoreSetup,
-    pub data_folder: PathBuf,
-    pub meta_folder: PathBuf,
+    pub data_dir: PathBuf,
+    pub meta_dir: PathBuf,
     /// The hinted handoff directory.
-    pub hints_folder: PathBuf,
+    pub hints_dir: PathBuf,
     pub body_bytes: u64,
     pub sockets: Sockets,
     pub certificates: Certificates,
     /// TLS configuration for `https://` subscriptions.
     pub subscriber_tls: Option<Arc<rustls::ClientConfig>>,
-    pub access: Access,
-    pub catalogue_way: rpc_listener::CatalogueWay,
-    pub about: About,
+    pub access: RpcAuth,
+    pub meta_rpc_channel: rpc_listener::MetaRpcChannel,
+    pub descriptor: NodeDescriptor,
     pub access_log: Option<flume::Sender<String>>,
-    pub recent: Recent,
+    pub recent: RecentWarnings,
     pub events: flume::Sender<Event>,
-    pub orders: flume::Receiver<Order>,
+    pub commands: flume::Receiver<ControlCommand>,
 }
 
-impl CoreLife {
-    pub async fn live(self, runtime: Runtime) {
-        let (events, failed) = (self.events.clone(), self.setup.checkpoint.failed());
-        let core = self.setup.end.core();
-        if let Err(error) = self.run(runtime).await {
+impl CoreMain {
+    pub async fn run(self, runtime: Runtime) {
+        let (events, failed) = (self.events.clone(), self.setup.barrier.failure_reporter());
+        let core = self.setup.endpoint.core();
+        if let Err(error) = self.try_run(runtime).await {
             let error = format!("core {core}: {error}");
             failed(&error);
             let _ = events.send(Event::Failed(error));
         }
     }
 
-    async fn run(self, runtime: Runtime) -> Result<(), String> {
-        let told = |error: tidemark_engine::Error| error.to_string();
-        let above = Rc::new(Above { recent: self.recent, ..Above::default() });
+    async fn try_run(self, runtime: Runtime) -> Result<(), String> {
+        let error_text = |error: tidemark_engine::Error| error.to_string();
+        let core_services = Rc::new(CoreServices { recent: self.recent, ..CoreServices::default() });
         let Sockets { http: http_socket, unix, nodes: node_socket, inputs: input_sockets } = self.sockets;
-        let (request_bytes, is_watching) = (self.body_bytes / NODES_SHARE, self.setup.end.core() == 0);
-        let calls = Calls::new(&self.catalogue_way);
+        let (request_bytes, monitors_peers) =
+            (self.body_bytes / RPC_MEMORY_DIVISOR, self.setup.endpoint.core() == 0);
+        let calls = RpcDispatcher::new(&self.meta_rpc_channel);
         let listener = node_socket.map(SocketListener::tcp).transpose();
         let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
-        let greeter = Greeter::new(runtime.clone(), Rc::new(SocketConnector), self.access);
+        let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.access);
         let (peers, node_server) =
-            rpc_listener::start(greeter, listener, request_bytes, is_watching, Rc::clone(&calls));
-        let asked = self.catalogue_way.1;
+            rpc_listener::start(handshaker, listener, request_bytes, monitors_peers, Rc::clone(&calls));
+        let meta_requests = self.meta_rpc_channel.1;
         let events = self.events.clone();
-        let dropped = Rc::new(move |why| _ = events.send(Event::Failed(why)));
-        let neighbours = is_watching
-            .then(|| rpc_listener::neighbours(&runtime, &peers, &self.config.join, asked, dropped));
-        let _ = above.peers.set(peers.clone());
-        let disks =
-            Disks { data: UringDisk::new(&self.data_folder), meta: UringDisk::new(&self.meta_folder) };
-        let services = Rc::clone(&above) as _;
+        let on_removed = Rc::new(move |reason| _ = events.send(Event::Failed(reason)));
+        let bootstrap_peers = monitors_peers.then(|| {
+            rpc_listener::bootstrap_peers(&runtime, &peers, &self.config.join, meta_requests, on_removed)
+        });
+        let _ = core_services.peers.set(peers.clone());
+        let disks = Disks { data: UringDisk::new(&self.data_dir), meta: UringDisk::new(&self.meta_dir) };
+        let services = Rc::clone(&core_services) as _;
         let Started { core, meta } =
-            start(&runtime, disks, self.setup, &self.about, neighbours, services).await?;
+            start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, services).await?;
 
         let access_log = self.access_log.map(|lines| AccessLog::new(lines, &self.config.http));
         let config = Rc::new(self.config);
@@ -156,11 +157,11 @@ impl CoreLife {
             core.query_bytes(),
             access_log,
         ));
-        let _ = above.http.set(Rc::clone(&serving));
-        above.follow_nodes();
+        let _ = core_services.http.set(Rc::clone(&serving));
+        core_services.update_peers();
         let (executor, owners) = (&serving.executor, serving.writer.backend());
-        let hints_disk = UringDisk::new(&self.hints_folder);
-        let hints = rpc_listener::join(
+        let hints_disk = UringDisk::new(&self.hints_dir);
+        let hints = rpc_listener::attach_to_cluster(
             &core.cores,
             executor,
             owners,
@@ -170,33 +171,40 @@ impl CoreLife {
             meta.clone(),
         )
         .await;
-        let hints = hints.map_err(told)?;
-        let writes = Writes::new(core.cores.clone(), Rc::new(peers)).noting_gaps(&hints);
-        calls.begin(writes, serving.executor.clone());
-        above.start_subscriber(&serving, &config, self.subscriber_tls);
+        let hints = hints.map_err(error_text)?;
+        let writes = ReplicaService::new(core.cores.clone(), Rc::new(peers)).with_gap_store(&hints);
+        calls.enable_data_rpcs(writes, serving.executor.clone());
+        core_services.start_subscriber(&serving, &config, self.subscriber_tls);
         if core.cores.this() == 0 {
-            above.keep_rejects_in(UringDisk::new(&self.data_folder), &core.cores).await;
+            core_services.open_rejects(UringDisk::new(&self.data_dir), &core.cores).await;
         }
-        let shown = Shown::new(self.certificates);
-        let stop = start_listening(&core, &serving, http_socket, unix, &shown)?;
-        inputs::start(&serving, &config, input_sockets, &shown, &stop, &above.listeners)?;
+        let active_certificates = ActiveCertificates::new(self.certificates);
+        let stop = start_listening(&core, &serving, http_socket, unix, &active_certificates)?;
+        inputs::start(
+            &serving,
+            &config,
+            input_sockets,
+            &active_certificates,
+            &stop,
+            &core_services.listeners,
+        )?;
         if core.cores.this() == 0 {
             start_services(&serving, &config);
             let history =
-                Rc::clone(&above.history).run(core.cores.clone(), UringDisk::new(&self.data_folder));
+                Rc::clone(&core_services.history).run(core.cores.clone(), UringDisk::new(&self.data_dir));
             runtime.spawn(Priority::Control, history);
             if let Some(meta) = &meta {
-                above.start_continuous_queries(&serving, &config, meta.clone());
+                core_services.start_continuous_queries(&serving, &config, meta.clone());
             }
         }
         let _ = self.events.send(Event::Serving);
 
         // Also shut down if the control thread has exited.
-        while let Ok(Order::Show(certificates)) = self.orders.recv_async().await {
-            shown.replace(certificates);
+        while let Ok(ControlCommand::ReloadCertificates(certificates)) = self.commands.recv_async().await {
+            active_certificates.replace(certificates);
         }
         drop(stop.0);
-        serving.executor.tracker().end_all();
+        serving.executor.tracker().cancel_all();
         serving.connections.finish();
         node_server.finish();
         let finished = async {
@@ -204,7 +212,7 @@ impl CoreLife {
                 runtime.sleep(Duration::from_millis(5)).await;
             }
         };
-        if runtime.timeout(FINISH_MAX, finished).await.is_none() {
+        if runtime.timeout(DRAIN_TIMEOUT, finished).await.is_none() {
             tracing::warn!(
                 open = serving.connections.open_count(),
                 "timed out waiting for connections to close"
@@ -212,16 +220,16 @@ impl CoreLife {
         }
         let _ = self.events.send(Event::Finished);
 
-        let _ = self.orders.recv_async().await;
-        if let Err(error) = core.close(CLOSE_MAX).await {
+        let _ = self.commands.recv_async().await;
+        if let Err(error) = core.close(CLOSE_TIMEOUT).await {
             tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");
         }
-        hints.close().await.map_err(told)?;
-        if let Some(rejects) = above.rejects.get() {
-            rejects.close(runtime.wall_ns()).await.map_err(told)?;
+        hints.close().await.map_err(error_text)?;
+        if let Some(rejects) = core_services.rejects.get() {
+            rejects.close(runtime.wall_ns()).await.map_err(error_text)?;
         }
         if let Some(meta) = meta {
-            meta.close().await.map_err(told)?;
+            meta.close().await.map_err(error_text)?;
         }
         let _ = self.events.send(Event::Closed);
         Ok(())
@@ -230,34 +238,37 @@ impl CoreLife {
 
 /// The services that other cores can call on this core. Most are set only after its store is open.
 #[derive(Default)]
-struct Above {
+struct CoreServices {
     http: OnceCell<Rc<Http>>,
     /// The other nodes.
     peers: OnceCell<Peers>,
     /// Set on core 0 if continuous queries are enabled.
     continuous_queries: OnceCell<flume::Sender<RunRequest>>,
     subscriber: OnceCell<Subscriber>,
-    listeners: inputs::Listeners,
+    listeners: inputs::ListenerStats,
     /// Used only on core 0.
     history: Rc<History>,
     /// Rejected lines waiting to be stored. Used only on core 0.
-    refused: Rc<Gathered>,
-    rejects: OnceCell<Rc<Rejects<UringDisk>>>,
-    recent: Recent,
+    pending_rejects: Rc<RejectBuffer>,
+    rejects: OnceCell<Rc<RejectStore<UringDisk>>>,
+    recent: RecentWarnings,
 }
 
-impl Above {
+impl CoreServices {
     /// Updates the peer list from the cluster metadata.
-    fn follow_nodes(&self) {
+    fn update_peers(&self) {
         if let (Some(peers), Some(http)) = (self.peers.get(), self.http.get()) {
-            peers.follow(NodeId(http.cores.node()), &http.cores.view().current());
+            peers.update_membership(NodeId(http.cores.node()), &http.cores.view().current());
         }
     }
 
     /// Opens the store of rejected lines. On failure, the node runs without it.
-    async fn keep_rejects_in(&self, disk: UringDisk, cores: &Cores) {
+    async fn open_rejects(&self, disk: UringDisk, cores: &Cores) {
         let runtime = cores.runtime();
-        match Rejects::open(disk, Rc::clone(&self.refused), cores.view().clone()).await.map(Rc::new) {
+        match RejectStore::open(disk, Rc::clone(&self.pending_rejects), cores.view().clone())
+            .await
+            .map(Rc::new)
+        {
             Ok(rejects) => {
                 runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
                 let _ = self.rejects.set(rejects);
@@ -277,12 +288,12 @@ impl Above {
         let settings = subscriber::Settings {
             timeout: section.http_timeout.std(),
             concurrency: share(section.write_concurrency),
-            queue: share(section.write_buffer_size),
+            queue_capacity: share(section.write_buffer_size),
             connector: Rc::new(SocketConnector),
             tls,
         };
         let subscriber = Subscriber::new(http.cores.clone(), Rc::clone(&http.writer), settings);
-        subscriber.follow(&http.cores.view().current());
+        subscriber.sync_with_metadata(&http.cores.view().current());
         let _ = self.subscriber.set(subscriber);
     }
 
@@ -302,34 +313,34 @@ impl Above {
         let _ = self.continuous_queries.set(sender);
         let (http, runtime) = (Rc::clone(http), http.cores.runtime().clone());
         let this = NodeId(http.cores.node());
-        let leads_until = move |is_leader: bool| {
+        let wait_for_leadership = move |is_leader: bool| {
             let (meta, runtime) = (meta.clone(), runtime.clone());
             async move {
-                while (meta.leading_node(this) == Some(this)) != is_leader {
-                    runtime.beat().await;
+                while (meta.leader_node(this) == Some(this)) != is_leader {
+                    runtime.housekeeping_tick().await;
                 }
             }
         };
         http.cores.runtime().clone().spawn(Priority::Control, async move {
             loop {
-                or(leads_until(true), continuous_query::refuse(requests.clone())).await;
+                or(wait_for_leadership(true), continuous_query::reject_requests(requests.clone())).await;
                 let (cores, executor) = (http.cores.clone(), http.executor.clone());
                 let writer = Rc::clone(&http.writer);
                 // Progress is stored in the cluster metadata, so a new leader can resume.
                 let service = continuous_query::Service::new(cores, executor, writer, settings.clone());
-                or(leads_until(false), service.run(requests.clone())).await;
+                or(wait_for_leadership(false), service.run(requests.clone())).await;
             }
         });
     }
 }
 
-impl NodeServices for Above {
-    fn count(&self, stats: &mut CoreStats) {
+impl NodeServices for CoreServices {
+    fn fill_stats(&self, stats: &mut CoreStats) {
         if let Some(http) = self.http.get() {
             stats.net = http.connections.stats();
             stats.body_pool_used = http.bodies.used();
             stats.body_pool_limit = http.bodies.limit();
-            http.writer.backend().count(&mut stats.counters);
+            http.writer.backend().add_hint_counters(&mut stats.counters);
         }
     }
 
@@ -359,19 +370,22 @@ impl NodeServices for Above {
         })
     }
 
-    fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
-        self.http.get()?.writer.backend().hinted()
+    fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.http.get()?.writer.backend().oldest_hints()
     }
 
     fn gaps(&self) -> GapClocks {
         self.http.get().map_or_else(GapClocks::default, |http| http.writer.backend().gaps())
     }
 
-    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<tidemark_engine::Result<()>> {
+    fn hint_other_owners(
+        &self,
+        writes: Vec<(ShardRef, Vec<u8>)>,
+    ) -> LocalFuture<tidemark_engine::Result<()>> {
         let writer = self.http.get().map(|http| Rc::clone(&http.writer));
         Box::pin(async move {
             let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
-            writer.backend().keep_for_others(&writes).await
+            writer.backend().hint_other_owners(&writes).await
         })
     }
 
@@ -390,8 +404,8 @@ impl NodeServices for Above {
         self.http.get().map_or_else(Vec::new, |http| http.executor.statistics())
     }
 
-    fn remembered(&self, since_ms: i64) -> Remembered {
-        Remembered { samples: self.history.since(since_ms), warnings: self.recent.list() }
+    fn history(&self, since_ms: i64) -> NodeHistory {
+        NodeHistory { samples: self.history.since(since_ms), warnings: self.recent.list() }
     }
 
     fn watch_rejects(&self, database: &str) {
@@ -400,26 +414,26 @@ impl NodeServices for Above {
         }
     }
 
-    fn keep_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
-        self.refused.add(rejects);
+    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
+        self.pending_rejects.add(rejects);
     }
 
     fn rejects(&self, database: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
-        let kept = self.rejects.get().cloned().zip(self.http.get().cloned());
+        let store = self.rejects.get().cloned().zip(self.http.get().cloned());
         Box::pin(async move {
-            match kept {
-                Some((kept, http)) => kept.list(&database, http.cores.runtime().wall_ns()).await,
+            match store {
+                Some((store, http)) => store.list(&database, http.cores.runtime().wall_ns()).await,
                 None => Ok(Vec::new()),
             }
         })
     }
 
-    fn catalogue_changed(&self) {
-        self.follow_nodes();
+    fn metadata_changed(&self) {
+        self.update_peers();
         let Some(http) = self.http.get() else { return };
-        http.executor.catalogue_changed();
+        http.executor.meta_changed();
         if let Some(subscriber) = self.subscriber.get() {
-            subscriber.follow(&http.cores.view().current());
+            subscriber.sync_with_metadata(&http.cores.view().current());
         }
     }
 
@@ -470,7 +484,7 @@ fn start_listening(
     http: &Rc<Http>,
     tcp: Option<OwnedFd>,
     unix: Option<OwnedFd>,
-    shown: &Shown,
+    certificates: &ActiveCertificates,
 ) -> Result<Stop, String> {
     let (stop, stopped) = flume::bounded::<()>(0);
     let runtime = core.cores.runtime().clone();
@@ -478,38 +492,38 @@ fn start_listening(
     let unix = unix.map(SocketListener::unix);
     for listener in [tcp, unix].into_iter().flatten() {
         let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
-        let (http, stopped, shown) = (Rc::clone(http), stopped.clone(), shown.clone());
+        let (http, stopped, certificates) = (Rc::clone(http), stopped.clone(), certificates.clone());
         runtime.spawn(Priority::Ingest, async move {
             let stop = async {
                 let _ = stopped.recv_async().await;
             };
-            futures_lite::future::or(accept(&listener, &http, &shown), stop).await;
+            futures_lite::future::or(accept(&listener, &http, &certificates), stop).await;
         });
     }
     // Connections that other cores accepted for this one.
-    let (handed, serving, shown) = (core.connections.clone(), Rc::clone(http), shown.clone());
+    let (handed, serving, certificates) = (core.connections.clone(), Rc::clone(http), certificates.clone());
     runtime.spawn(Priority::Ingest, async move {
         while let Ok(accepted) = handed.recv_async().await {
-            serve(&serving, accepted, &shown);
+            serve(&serving, accepted, &certificates);
         }
     });
     let (ticking, cores) = (http.connections.clone(), core.cores.clone());
     runtime.spawn(Priority::Control, async move {
-        let mut quiet = 0;
+        let mut idle = 0;
         loop {
-            match ticking.open_count() == quiet {
-                true => cores.runtime().beat().await,
-                false => cores.runtime().sleep(QUIET_LOOKS).await,
+            match ticking.open_count() == idle {
+                true => cores.runtime().housekeeping_tick().await,
+                false => cores.runtime().sleep(IDLE_CHECK_INTERVAL).await,
             }
-            quiet = ticking.tick();
-            cores.quiet_connections().set(cores.this(), quiet as u64);
+            idle = ticking.tick();
+            cores.idle_connections().set(cores.this(), idle as u64);
         }
     });
     Ok(Stop(stop, stopped))
 }
 
 /// Accepts connections forever and assigns each to the core with the fewest active connections.
-async fn accept(listener: &SocketListener, http: &Rc<Http>, shown: &Shown) {
+async fn accept(listener: &SocketListener, http: &Rc<Http>, certificates: &ActiveCertificates) {
     let cores = &http.cores;
     let limit = http.config.http.max_connection_limit;
     loop {
@@ -528,7 +542,7 @@ async fn accept(listener: &SocketListener, http: &Rc<Http>, shown: &Shown) {
         let target = least_loaded(cores);
         cores.connections().add(target, 1);
         if target == cores.this() {
-            serve(http, accepted, shown);
+            serve(http, accepted, certificates);
         } else {
             cores.hand_over(target, accepted);
         }
@@ -538,25 +552,25 @@ async fn accept(listener: &SocketListener, http: &Rc<Http>, shown: &Shown) {
 fn least_loaded(cores: &Cores) -> usize {
     let load = |core| {
         let open = cores.connections().get(core);
-        (open.saturating_sub(cores.quiet_connections().get(core)), open)
+        (open.saturating_sub(cores.idle_connections().get(core)), open)
     };
-    place(cores.count(), cores.this(), load)
+    choose_core(cores.count(), cores.this(), load)
 }
 
 /// Returns the least loaded core, preferring `this` on a tie.
-fn place(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) -> usize {
+fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) -> usize {
     (0..cores).min_by_key(|&core| (load(core), core != this)).unwrap_or(this)
 }
 
 /// Serves a connection that is already counted for this core.
-fn serve(http: &Rc<Http>, accepted: Accepted, shown: &Shown) {
-    let (http, tls) = (Rc::clone(http), shown.http());
+fn serve(http: &Rc<Http>, accepted: Accepted, certificates: &ActiveCertificates) {
+    let (http, tls) = (Rc::clone(http), certificates.http());
     let runtime = http.cores.runtime().clone();
-    let place = Rc::new(Cell::new(Priority::Ingest));
-    runtime.spawn_moving(Rc::clone(&place), async move {
+    let priority = Rc::new(Cell::new(Priority::Ingest));
+    runtime.spawn_with_dynamic_priority(Rc::clone(&priority), async move {
         let opened = open(accepted, tls, http.cores.runtime()).await;
         match opened {
-            Ok(stream) => http.serve(stream, &place).await,
+            Ok(stream) => http.serve(stream, &priority).await,
             Err(error) => tracing::debug!(%error, "failed to set up a connection"),
         }
         http.cores.connections().add(http.cores.this(), -1);
@@ -574,9 +588,9 @@ pub async fn open(
     match (stream, tls) {
         // Unix sockets do not use TLS.
         (stream, Some(config)) if stream.peer() != Peer::Unix => {
-            let shaken = runtime.timeout(HANDSHAKE_MAX, Tls::accept(stream, config)).await;
-            let late = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
-            shaken.unwrap_or_else(late).map(|stream| Box::new(stream) as BoxStream)
+            let handshake = runtime.timeout(HANDSHAKE_TIMEOUT, Tls::accept(stream, config)).await;
+            let timed_out = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
+            handshake.unwrap_or_else(timed_out).map(|stream| Box::new(stream) as BoxStream)
         }
         (stream, _) => Ok(stream),
     }
@@ -585,12 +599,12 @@ pub async fn open(
 #[cfg(test)]
 mod tests {
     #[test]
-    fn connections_that_ask_nothing_do_not_decide_where_a_new_one_goes() {
+    fn new_connection_goes_to_core_with_fewest_active() {
         // Each core's load is (active connections, open connections).
-        let place = |this, load: [(u64, u64); 2]| super::place(2, this, |core| load[core]);
-        assert_eq!(place(1, [(0, 3), (1, 1)]), 0);
-        assert_eq!(place(1, [(2, 2), (1, 9)]), 1);
-        assert_eq!(place(0, [(1, 3), (1, 2)]), 1, "open connections break ties");
-        assert_eq!((place(0, [(1, 1), (1, 1)]), place(1, [(1, 1), (1, 1)])), (0, 1));
+        let choose = |this, load: [(u64, u64); 2]| super::choose_core(2, this, |core| load[core]);
+        assert_eq!(choose(1, [(0, 3), (1, 1)]), 0);
+        assert_eq!(choose(1, [(2, 2), (1, 9)]), 1);
+        assert_eq!(choose(0, [(1, 3), (1, 2)]), 1, "open connections break ties");
+        assert_eq!((choose(0, [(1, 1), (1, 1)]), choose(1, [(1, 1), (1, 1)])), (0, 1));
     }
 }

@@ -18,14 +18,14 @@ use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
 use super::core_main::{self, Stop};
-use super::tls::certificates::Shown;
-use super::{TAKEN_ADDRESS_WAIT_MAX, wait_until_free};
+use super::tls::certificates::ActiveCertificates;
+use super::{BIND_TIMEOUT, wait_until_free};
 use crate::cores::{TaggedStats, counters};
 use crate::http::Http;
-use crate::input::batch::{self, BatchCounters, Batches};
+use crate::input::batch::{self, BatchCounters, Batcher};
 use crate::input::collectd::auth_file::AuthFile;
-use crate::input::collectd::protection::{Level, Protection, Users};
-use crate::input::collectd::{self, Types};
+use crate::input::collectd::protection::{SecurityLevel, SecurityPolicy, Users};
+use crate::input::collectd::{self, TypesDb};
 use crate::input::graphite::template::Templates;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
@@ -53,9 +53,9 @@ pub struct InputTls {
 
 /// Collects statistics from a core's listeners.
 #[derive(Default)]
-pub struct Listeners(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
+pub struct ListenerStats(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
 
-impl Listeners {
+impl ListenerStats {
     pub fn statistics(&self) -> Vec<TaggedStats> {
         self.0.borrow().iter().map(|count| count()).collect()
     }
@@ -66,7 +66,7 @@ impl Listeners {
 }
 
 /// Validates the settings of enabled listeners.
-pub fn examine(config: &Config) -> Result<(), String> {
+pub fn validate_config(config: &Config) -> Result<(), String> {
     for section in config.tcp.iter().filter(|section| section.enabled) {
         precision(&section.precision)?;
     }
@@ -78,7 +78,7 @@ pub fn examine(config: &Config) -> Result<(), String> {
         is_tcp(section)?;
     }
     for section in config.collectd.iter().filter(|section| section.enabled) {
-        joins(section)?;
+        joins_multivalue(section)?;
         level(section)?;
     }
     Ok(())
@@ -131,10 +131,10 @@ fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Se
             section.typesdb
         )
     })?;
-    Ok(collectd::Settings { types, joins: joins(section)?, protection: protection(section)? })
+    Ok(collectd::Settings { types, join_values: joins_multivalue(section)?, security: protection(section)? })
 }
 
-fn joins(section: &tidemark_config::Collectd) -> Result<bool, String> {
+fn joins_multivalue(section: &tidemark_config::Collectd) -> Result<bool, String> {
     match section.parse_multivalue_plugin.as_str() {
         "split" => Ok(false),
         "join" => Ok(true),
@@ -142,34 +142,34 @@ fn joins(section: &tidemark_config::Collectd) -> Result<bool, String> {
     }
 }
 
-fn level(section: &tidemark_config::Collectd) -> Result<Level, String> {
-    let refusal = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".to_owned();
-    Level::from_token(&section.security_level).ok_or_else(refusal)
+fn level(section: &tidemark_config::Collectd) -> Result<SecurityLevel, String> {
+    let invalid = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".to_owned();
+    SecurityLevel::from_token(&section.security_level).ok_or_else(invalid)
 }
 
-fn protection(section: &tidemark_config::Collectd) -> Result<Protection, String> {
+fn protection(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, String> {
     let level = level(section)?;
-    let (users, is_there) = match std::fs::read(&section.auth_file) {
+    let (users, exists) = match std::fs::read(&section.auth_file) {
         Ok(text) => (Users::parse(&text), true),
         Err(error) => (Err(error.to_string()), error.kind() != ErrorKind::NotFound),
     };
-    let told = |error| format!("collectd.auth-file {}: {error}", section.auth_file);
-    match users.map_err(told) {
-        Ok(users) => Ok(Protection { level, users }),
-        Err(error) if level > Level::None => Err(error),
+    let with_path = |error| format!("collectd.auth-file {}: {error}", section.auth_file);
+    match users.map_err(with_path) {
+        Ok(users) => Ok(SecurityPolicy { level, users }),
+        Err(error) if level > SecurityLevel::None => Err(error),
         // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
         Err(error) => {
-            if is_there {
+            if exists {
                 tracing::warn!(%error, "bad auth file; rejecting signed and encrypted collectd data");
             }
-            Ok(Protection::default())
+            Ok(SecurityPolicy::default())
         }
     }
 }
 
 /// Reads a types.db file, or every file in a directory.
-fn types(path: &Path) -> std::io::Result<Types> {
-    let mut all = Types::default();
+fn types(path: &Path) -> std::io::Result<TypesDb> {
+    let mut all = TypesDb::default();
     if !path.is_dir() {
         all.add(&std::fs::read_to_string(path)?);
         return Ok(all);
@@ -184,17 +184,17 @@ fn types(path: &Path) -> std::io::Result<Types> {
 }
 
 fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Result<Vec<OwnedFd>, String> {
-    let asked = socket_address(address).map_err(|error| error.to_string())?;
-    let told = |error| format!("cannot listen on {asked}: {error}");
+    let requested = socket_address(address).map_err(|error| error.to_string())?;
+    let listen_error = |error| format!("cannot listen on {requested}: {error}");
     let check = if is_tcp { uring::check_free } else { uring::check_free_udp };
-    wait_until_free(check, asked, TAKEN_ADDRESS_WAIT_MAX).map_err(told)?;
-    let mut address = asked;
+    wait_until_free(check, requested, BIND_TIMEOUT).map_err(listen_error)?;
+    let mut address = requested;
     let mut sockets = Vec::with_capacity(cores);
     for _ in 0..cores {
         let socket = if is_tcp { uring::bind_tcp(address) } else { uring::bind_udp(address, read_buffer) };
-        let socket = socket.map_err(told)?;
+        let socket = socket.map_err(listen_error)?;
         // With port 0, the other cores reuse the port assigned to the first socket.
-        address = uring::local_address(&socket).map_err(told)?;
+        address = uring::local_address(&socket).map_err(listen_error)?;
         sockets.push(socket);
     }
     Ok(sockets)
@@ -209,13 +209,13 @@ pub fn start(
     http: &Rc<Http>,
     config: &Config,
     sockets: InputSockets,
-    shown: &Shown,
+    certificates: &ActiveCertificates,
     stop: &Stop,
-    listeners: &Listeners,
+    listeners: &ListenerStats,
 ) -> Result<(), String> {
     for (position, socket) in sockets.tcp {
-        let shown = shown.clone();
-        let tls = move || shown.tcp(position);
+        let certificates = certificates.clone();
+        let tls = move || certificates.tcp(position);
         start_tcp(http, config, &config.tcp[position], socket, tls, stop)?;
     }
     for (position, socket) in sockets.udp {
@@ -225,8 +225,8 @@ pub fn start(
         start_graphite(http, &config.graphite[position], socket, stop, listeners)?;
     }
     for (position, socket) in sockets.opentsdb {
-        let shown = shown.clone();
-        let tls = move || shown.opentsdb(position);
+        let certificates = certificates.clone();
+        let tls = move || certificates.opentsdb(position);
         start_opentsdb(http, &config.opentsdb[position], socket, tls, stop, listeners)?;
     }
     for (position, socket, settings) in sockets.collectd {
@@ -253,7 +253,7 @@ fn start_tcp(
         validate_keys: config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
-        login: config.http.auth_enabled.then(|| login_of(http, &settings.database)),
+        login: config.http.auth_enabled.then(|| login_check(http, &settings.database)),
         writer: Rc::clone(&http.writer),
         runtime: http.cores.runtime().clone(),
         settings,
@@ -275,7 +275,7 @@ fn start_udp(
     section: &tidemark_config::Udp,
     socket: OwnedFd,
     stop: &Stop,
-    listeners: &Listeners,
+    listeners: &ListenerStats,
 ) -> Result<(), String> {
     let settings = udp::Settings {
         database: section.database.clone(),
@@ -287,7 +287,7 @@ fn start_udp(
         unsigned: false,
         validate_keys: config.data.validate_keys,
     };
-    make_database(http, &section.database);
+    ensure_database(http, &section.database);
     let input = Rc::new(udp::UdpInput {
         writer: Rc::clone(&http.writer),
         runtime: http.cores.runtime().clone(),
@@ -317,10 +317,10 @@ fn start_graphite(
     section: &tidemark_config::Graphite,
     socket: OwnedFd,
     stop: &Stop,
-    listeners: &Listeners,
+    listeners: &ListenerStats,
 ) -> Result<(), String> {
     let runtime = http.cores.runtime();
-    make_database(http, &section.database);
+    ensure_database(http, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -331,7 +331,7 @@ fn start_graphite(
     };
     let input = Rc::new(graphite::GraphiteInput {
         templates: templates(section)?,
-        batches: Batches::start(settings, Rc::clone(&http.writer), runtime),
+        batches: Batcher::start(settings, Rc::clone(&http.writer), runtime),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
@@ -347,7 +347,7 @@ fn start_graphite(
             ("connsActive", counters.connections_open_now.get()),
             ("connsHandled", counters.connections.get()),
         ];
-        values.extend(of_batches(&counted.batches.counters));
+        values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "graphite", tags: vec![("bind", bind.clone()), ("proto", proto.clone())], values }
     });
     if protocol == "tcp" {
@@ -373,9 +373,9 @@ fn start_opentsdb(
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     stop: &Stop,
-    listeners: &Listeners,
+    listeners: &ListenerStats,
 ) -> Result<(), String> {
-    make_database(http, &section.database);
+    ensure_database(http, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -387,9 +387,9 @@ fn start_opentsdb(
     let input = Rc::new(opentsdb::OpenTsdbInput {
         writer: Rc::clone(&http.writer),
         runtime: http.cores.runtime().clone(),
-        batches: Batches::start(settings, Rc::clone(&http.writer), http.cores.runtime()),
+        batches: Batcher::start(settings, Rc::clone(&http.writer), http.cores.runtime()),
         connections: http.connections.clone(),
-        bodies: http.bodies.clone(),
+        body_pool: http.bodies.clone(),
         log_errors: section.log_point_errors,
         counters: opentsdb::OpenTsdbCounters::default(),
     });
@@ -411,7 +411,7 @@ fn start_opentsdb(
             ("connsHandled", counters.telnet_connections.get() + counters.http_connections.get()),
             ("droppedPointsInvalid", counters.points_invalid.get()),
         ];
-        values.extend(of_batches(&counted.batches.counters));
+        values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "opentsdb", tags: vec![("bind", bind.clone())], values }
     });
     accept(http, socket, tls, stop, move |stream| {
@@ -426,10 +426,10 @@ fn start_collectd(
     socket: OwnedFd,
     settings: collectd::Settings,
     stop: &Stop,
-    listeners: &Listeners,
+    listeners: &ListenerStats,
 ) {
     let runtime = http.cores.runtime();
-    make_database(http, &section.database);
+    ensure_database(http, &section.database);
     let batching = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -441,10 +441,10 @@ fn start_collectd(
     let input = Rc::new(collectd::CollectdInput {
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batches: Batches::start(batching, Rc::clone(&http.writer), runtime),
+        batches: Batcher::start(batching, Rc::clone(&http.writer), runtime),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
-        told_of: RefCell::default(),
+        logged_types: RefCell::default(),
     });
     let (counted, bind) = (Rc::clone(&input), section.bind_address.clone());
     listeners.add(move || {
@@ -456,14 +456,14 @@ fn start_collectd(
             ("readFail", counters.receive_errors.get()),
             ("droppedPointsInvalid", counters.points_invalid.get()),
         ];
-        values.extend(of_batches(&counted.batches.counters));
+        values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "collectd", tags: vec![("bind", bind.clone())], values }
     });
     let stop = stop.wait();
     runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket), stop).await });
 }
 
-fn of_batches(counters: &BatchCounters) -> [(&'static str, u64); 3] {
+fn batch_stats(counters: &BatchCounters) -> [(&'static str, u64); 3] {
     [
         ("batchesTx", counters.batches.get()),
         ("pointsTx", counters.points.get()),
@@ -477,7 +477,7 @@ fn consistency(level: &str) -> Result<Consistency, String> {
 }
 
 /// Creates a listener's database if it is missing, because the listener's clients cannot.
-fn make_database(http: &Rc<Http>, name: &str) {
+fn ensure_database(http: &Rc<Http>, name: &str) {
     let cores = http.cores.clone();
     if cores.this() != 0 || cores.view().current().database(name).is_some() {
         return;
@@ -491,14 +491,14 @@ fn make_database(http: &Rc<Http>, name: &str) {
 }
 
 /// Returns a login check that uses the HTTP users and requires write privilege on `database`.
-fn login_of(http: &Rc<Http>, database: &str) -> login::Check {
+fn login_check(http: &Rc<Http>, database: &str) -> login::Authenticator {
     let (http, database) = (Rc::clone(http), database.to_owned());
     Rc::new(move |user, password| {
         let (http, database) = (Rc::clone(&http), database.clone());
         Box::pin(async move {
             let checked = http.credentials.check(&http.cores, &user, password).await;
             match checked.map_err(|denied| denied.to_string())? {
-                user if user.may(Privilege::Write, &database) => Ok(()),
+                user if user.is_authorized(Privilege::Write, &database) => Ok(()),
                 user => Err(format!(
                     "\"{}\" user is not authorized to write to database \"{database}\"",
                     user.name
@@ -525,19 +525,19 @@ where
 {
     let listener = SocketListener::tcp(socket).map_err(|error| format!("cannot listen: {error}"))?;
     let runtime = http.cores.runtime().clone();
-    let (own, serve) = (runtime.clone(), Rc::new(serve));
+    let (task_runtime, serve) = (runtime.clone(), Rc::new(serve));
     let accepting = async move {
         loop {
             let accepted = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
-                    own.sleep(ACCEPT_RETRY).await;
+                    task_runtime.sleep(ACCEPT_RETRY).await;
                     continue;
                 }
             };
-            let (runtime, tls, serve) = (own.clone(), tls(), Rc::clone(&serve));
-            own.spawn(Priority::Ingest, async move {
+            let (runtime, tls, serve) = (task_runtime.clone(), tls(), Rc::clone(&serve));
+            task_runtime.spawn(Priority::Ingest, async move {
                 let served = match core_main::open(accepted, tls, &runtime).await {
                     Ok(stream) => serve(stream).await,
                     Err(error) => Err(error),

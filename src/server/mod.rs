@@ -18,38 +18,40 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, or};
-use tidemark_config::{Config, Effective, socket_address};
+use tidemark_config::{Config, EffectiveConfig, socket_address};
 use tidemark_engine::journal::JournalOptions;
 use tidemark_influxql::time_zone;
 use tidemark_net::socket::uring;
 use tidemark_runtime::{glommio, host, retention_clock};
 
-use crate::cluster::Access;
-use crate::cores::MeshEnd;
-use crate::cores::start::{CatalogueExchange, Checkpoint, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
-use bootstrap::resources::{Folders, Resources};
-use core_main::{CoreLife, Event, Order, Sockets};
+use crate::cluster::RpcAuth;
+use crate::cores::MeshEndpoint;
+use crate::cores::start::{
+    CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
+};
+use bootstrap::resources::{Dirs, Resources};
+use core_main::{ControlCommand, CoreMain, Event, Sockets};
 use process::log::LineWriter;
 use process::pidfile::Pidfile;
 use process::progress::Progress;
-use process::recent_logs::Recent;
-use process::signals::{Signals, Wish};
+use process::recent_logs::RecentWarnings;
+use process::signals::{SignalAction, Signals};
 use tls::certificates::Certificates;
 
 pub use bootstrap::resources::wals_replayed;
 
 /// Time limit for a clean shutdown, after which the process exits.
-const STOP_MAX: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long startup waits for an address that is in use, and how often it retries.
-const TAKEN_ADDRESS_WAIT_MAX: Duration = Duration::from_secs(3);
-const TAKEN_ADDRESS_RETRY: Duration = Duration::from_millis(20);
+const BIND_TIMEOUT: Duration = Duration::from_secs(3);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 
 /// Request bodies may use a core's memory divided by this number.
-const BODY_SHARE: u64 = 4;
+const BODY_MEMORY_DIVISOR: u64 = 4;
 
 /// Command-line options of the server.
 #[derive(Debug, Default)]
@@ -65,8 +67,8 @@ pub struct RunOptions {
 
 /// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
 pub fn run(options: &RunOptions) -> Result<(), String> {
-    let effective = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
-    let without_effect = effective.as_ref().map(Effective::without_effect).unwrap_or_default();
+    let effective = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let ignored_keys = effective.as_ref().map(EffectiveConfig::ignored_keys).unwrap_or_default();
     let mut config = effective.and_then(|effective| effective.config()).map_err(|error| {
         format!(
             "{error}. To generate a valid configuration file run `tidemarkd config > tidemark.generated.conf`"
@@ -76,39 +78,39 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     config.hostname = options.hostname.clone().unwrap_or(config.hostname);
     if let Some(socket) = &options.receive {
         bootstrap::offline::receive_only(&mut config, socket);
-        bootstrap::offline::end_with_parent();
+        bootstrap::offline::exit_with_parent();
     }
-    let recent = Recent::default();
+    let recent = RecentWarnings::default();
     let log = process::log::start(&config.logging, recent.clone())
         .map_err(|error| format!("failed to start logging: {error}"))?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
     }
-    if !without_effect.is_empty() {
+    if !ignored_keys.is_empty() {
         tracing::warn!(
-            keys = without_effect.join(", "),
+            keys = ignored_keys.join(", "),
             "ignoring configuration keys that have no effect in Tidemark"
         );
     }
-    examine(&config)?;
+    validate_config(&config)?;
     let signals = Signals::watch().map_err(|error| format!("failed to install signal handlers: {error}"))?;
     let pidfile = options.pidfile.as_deref().map(Pidfile::write).transpose()?;
-    if let Some(version) = time_zone::read_system(std::env::var_os("ZONEINFO").map(PathBuf::from)) {
+    if let Some(version) = time_zone::load_system_zones(std::env::var_os("ZONEINFO").map(PathBuf::from)) {
         tracing::info!(version, "using the system time zone database, which is newer than the built-in one");
     }
 
-    let host = host::survey();
+    let host = host::detect();
     let resources = Resources::divide(&config, &host)?;
     host::check(&host, resources.cores)?;
-    let folders = Folders::open(&config)?;
-    retention_clock::watch(&folders.data)?;
+    let dirs = Dirs::open(&config)?;
+    retention_clock::start(&dirs.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
         core_mib = resources.core_bytes >> 20,
         files = host.files,
-        data = %folders.data.display(),
+        data = %dirs.data.display(),
         "starting"
     );
     let access_log = access_log(&config);
@@ -116,7 +118,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         (Some(file), _) => Some(file.sender()),
         (None, is_on) => is_on.then(|| log.sender()),
     };
-    let node = Node { config: &config, resources: &resources, folders: &folders, host: &host, recent };
+    let node = Node { config: &config, resources: &resources, dirs: &dirs, host: &host, recent };
     let result = node.run(lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
@@ -145,29 +147,29 @@ fn access_log(config: &Config) -> Option<LineWriter> {
 
 /// Validates the TLS and listener settings that do not depend on the host. `tidemarkd config` also calls
 /// this.
-pub fn examine(config: &Config) -> Result<(), String> {
-    tls::examine(&config.tls)?;
-    inputs::examine(config)
+pub fn validate_config(config: &Config) -> Result<(), String> {
+    tls::validate_config(&config.tls)?;
+    inputs::validate_config(config)
 }
 
 /// The state of a node before its cores start.
 struct Node<'a> {
     config: &'a Config,
     resources: &'a Resources,
-    folders: &'a Folders,
+    dirs: &'a Dirs,
     host: &'a host::Host,
-    recent: Recent,
+    recent: RecentWarnings,
 }
 
 /// Startup state shared by all cores.
 struct Common {
     certificates: Certificates,
-    access: Access,
-    about: bootstrap::join::About,
+    access: RpcAuth,
+    descriptor: bootstrap::join::NodeDescriptor,
     replayed: ReplayGauges,
     access_log: Option<flume::Sender<String>>,
     events: flume::Sender<Event>,
-    catalogue_way: rpc_listener::CatalogueWay,
+    meta_rpc_channel: rpc_listener::MetaRpcChannel,
 }
 
 impl Node<'_> {
@@ -194,41 +196,41 @@ impl Node<'_> {
                 config.bind_address
             ));
         }
-        let about = bootstrap::join::About {
+        let descriptor = bootstrap::join::NodeDescriptor {
             http_address: rpc_listener::advertised(config, address),
             tcp_address: rpc_listener::advertised(config, node_address),
             is_meta: config.meta.enabled,
             is_data: config.data.enabled,
             cores: cores as u32,
         };
-        let (gate, checkpoints) = checkpoints(cores);
+        let (barrier, checkpoints) = startup_barriers(cores);
         let (events_sender, events) = flume::unbounded();
         let replayed = ReplayGauges::new(cores);
         let progress = Progress::watch(replayed.clone());
         let common = Common {
             certificates,
             access,
-            about,
+            descriptor,
             replayed,
             access_log: access_lines,
             events: events_sender,
-            catalogue_way: flume::unbounded(),
+            meta_rpc_channel: flume::unbounded(),
         };
-        let lives = self.lives(sockets, checkpoints, common)?;
-        let (orders, lives): (Vec<_>, Vec<_>) = lives.into_iter().unzip();
-        let threads = self.start_cores(lives)?;
+        let core_mains = self.prepare_cores(sockets, checkpoints, common)?;
+        let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
+        let threads = self.start_cores(core_mains)?;
 
         let starting = async {
-            for _ in 0..bootstrap::open::GATES {
-                gate.open_once().await?;
+            for _ in 0..bootstrap::open::BARRIER_COUNT {
+                barrier.release_all().await?;
             }
             drop(progress);
             // A first startup has created the journal by now.
-            bootstrap::resources::restrict_meta(&self.folders.meta);
+            bootstrap::resources::restrict_meta(&self.dirs.meta);
             wait_for(&events, cores, Event::Serving).await.map(|()| true)
         };
         let ended = async {
-            signals.end().await;
+            signals.wait_for_shutdown().await;
             Ok(false)
         };
         if !block_on(or(starting, ended))? {
@@ -244,14 +246,16 @@ impl Node<'_> {
         let http = address.map(|address| format!(": HTTP on {address}")).unwrap_or_default();
         // The server runs whether or not its output can be written.
         let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
-        process::systemd::tell(process::systemd::READY);
+        process::systemd::notify(process::systemd::READY);
 
-        block_on(or(self.follow_signals(&signals, &orders, access_log), failure(&events)))?;
-        process::systemd::tell(process::systemd::STOPPING);
-        signals.end_hard_at(Instant::now() + STOP_MAX);
-        for (order, done) in [(Order::Finish, Event::Finished), (Order::Close, Event::Closed)] {
-            for core in &orders {
-                let _ = core.send(order.clone());
+        block_on(or(self.handle_signals(&signals, &commands, access_log), wait_for_failure(&events)))?;
+        process::systemd::notify(process::systemd::STOPPING);
+        signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
+        for (command, done) in
+            [(ControlCommand::Finish, Event::Finished), (ControlCommand::Close, Event::Closed)]
+        {
+            for core in &commands {
+                let _ = core.send(command.clone());
             }
             block_on(wait_for(&events, cores, done))?;
         }
@@ -262,77 +266,77 @@ impl Node<'_> {
     }
 
     /// Builds each core's startup state and the channel for sending it commands.
-    fn lives(
+    fn prepare_cores(
         &self,
         sockets: Vec<Sockets>,
-        checkpoints: Vec<Checkpoint>,
+        checkpoints: Vec<StartupBarrier>,
         common: Common,
-    ) -> Result<Vec<(flume::Sender<Order>, CoreLife)>, String> {
+    ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, String> {
         let (config, cores) = (self.config, self.resources.cores);
-        let subscriber_tls = tls::of_subscriber(config)?;
-        let (wals, hints_folder) = (self.folders.wal_ids(), hints_folder(config, self.folders));
+        let subscriber_tls = tls::for_subscriber(config)?;
+        let (wals, hints_folder) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-        let parts = MeshEnd::of_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
-        let lives = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
-            let (order, orders) = flume::unbounded();
+        let parts = MeshEndpoint::create_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
+        let core_mains = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
+            let (command_sender, commands) = flume::unbounded();
             let setup = CoreSetup {
-                end,
+                endpoint: end,
                 write_timeout: config.coordinator.write_timeout.std(),
                 store: store_setup(config, self.resources, core, &wals),
-                catalogue: CatalogueExchange { senders: senders.clone(), receiver },
-                checkpoint,
-                replayed: common.replayed.clone(),
+                metadata: MetadataExchange { senders: senders.clone(), receiver },
+                barrier: checkpoint,
+                replay_progress: common.replayed.clone(),
             };
-            let life = CoreLife {
+            let core_main = CoreMain {
                 config: config.clone(),
                 setup,
-                data_folder: self.folders.data.clone(),
-                meta_folder: self.folders.meta.clone(),
-                hints_folder: hints_folder.clone(),
-                body_bytes: self.resources.core_bytes / BODY_SHARE,
+                data_dir: self.dirs.data.clone(),
+                meta_dir: self.dirs.meta.clone(),
+                hints_dir: hints_folder.clone(),
+                body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
                 sockets,
                 certificates: common.certificates.clone(),
                 subscriber_tls: subscriber_tls.clone(),
                 access: common.access.clone(),
-                catalogue_way: common.catalogue_way.clone(),
-                about: common.about.clone(),
+                meta_rpc_channel: common.meta_rpc_channel.clone(),
+                descriptor: common.descriptor.clone(),
                 access_log: common.access_log.clone(),
                 recent: self.recent.clone(),
                 events: common.events.clone(),
-                orders,
+                commands,
             };
-            (order, life)
+            (command_sender, core_main)
         });
-        Ok(lives.collect())
+        Ok(core_mains.collect())
     }
 
     /// Starts one thread per core. Fails if any core cannot start, because the others would wait for it
     /// forever.
-    fn start_cores(&self, lives: Vec<CoreLife>) -> Result<Vec<glommio::CoreThread<()>>, String> {
-        let memlock = self.host.memlock_bytes / lives.len() as u64;
-        let mut threads = Vec::with_capacity(lives.len());
-        for (core, life) in lives.into_iter().enumerate() {
+    fn start_cores(&self, core_mains: Vec<CoreMain>) -> Result<Vec<glommio::CoreThread<()>>, String> {
+        let memlock = self.host.memlock_bytes / core_mains.len() as u64;
+        let mut threads = Vec::with_capacity(core_mains.len());
+        for (core, core_main) in core_mains.into_iter().enumerate() {
             let seed = u64::from(std::process::id()) << 32 ^ core as u64 ^ now_ns();
             let cpu = self.resources.cpus[core];
             threads.push(glommio::start_core(core, cpu, memlock as usize, seed, move |runtime| {
-                life.live(runtime)
+                core_main.run(runtime)
             }));
         }
-        let begun = threads.into_iter().enumerate().map(|(core, thread)| {
-            let begun = thread.and_then(glommio::CoreThread::begun);
-            begun.map_err(|error| host::core_refused(self.host, core, &error))
+        let started = threads.into_iter().enumerate().map(|(core, thread)| {
+            let started = thread.and_then(glommio::CoreThread::wait_until_started);
+            started.map_err(|error| host::core_start_error(self.host, core, &error))
         });
-        begun.collect()
+        started.collect()
     }
 
     /// Handles SIGHUP until a shutdown signal arrives.
-    async fn follow_signals(
+    async fn handle_signals(
         &self,
         signals: &Signals,
-        cores: &[flume::Sender<Order>],
+        cores: &[flume::Sender<ControlCommand>],
         access_log: Option<&LineWriter>,
     ) -> Result<(), String> {
-        while signals.next().await == Wish::Reopen {
+        while signals.next().await == SignalAction::Reopen {
             tracing::info!("SIGHUP received; reopening logs and reloading certificates");
             if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
                 tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
@@ -340,7 +344,7 @@ impl Node<'_> {
             match Certificates::read(self.config) {
                 Ok(certificates) => {
                     for core in cores {
-                        let _ = core.send(Order::Show(certificates.clone()));
+                        let _ = core.send(ControlCommand::ReloadCertificates(certificates.clone()));
                     }
                 }
                 Err(error) => {
@@ -355,17 +359,17 @@ impl Node<'_> {
 
 /// Returns the hinted handoff directory: the configured one if it can be created, otherwise the data
 /// directory.
-fn hints_folder(config: &Config, folders: &Folders) -> PathBuf {
-    let named = &config.hinted_handoff.dir;
-    if named.as_os_str().is_empty() {
-        return folders.data.clone();
+fn hints_dir(config: &Config, dirs: &Dirs) -> PathBuf {
+    let configured = &config.hinted_handoff.dir;
+    if configured.as_os_str().is_empty() {
+        return dirs.data.clone();
     }
-    match std::fs::create_dir_all(named) {
-        Ok(()) => named.clone(),
+    match std::fs::create_dir_all(configured) {
+        Ok(()) => configured.clone(),
         Err(error) => {
-            let dir = named.display();
+            let dir = configured.display();
             tracing::info!(%dir, %error, "failed to create hinted-handoff.dir; storing hints in data.dir");
-            folders.data.clone()
+            dirs.data.clone()
         }
     }
 }
@@ -381,7 +385,7 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
     StoreSetup {
         wal_id: core as u64,
         wal_ids_replayed: bootstrap::resources::wals_replayed(core, resources.cores, wals),
-        bytes: resources.core_bytes - resources.core_bytes / BODY_SHARE,
+        bytes: resources.core_bytes - resources.core_bytes / BODY_MEMORY_DIVISOR,
         cache_bytes_max: config.data.cache_max_memory_size.0 / cores,
         cache_snapshot_bytes: config.data.cache_snapshot_memory_size.0,
         cache_cold_ns: config.data.cache_snapshot_write_cold_duration.0,
@@ -405,7 +409,7 @@ fn wait_until_free<A: Copy, T>(
     loop {
         match check(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(TAKEN_ADDRESS_RETRY);
+                std::thread::sleep(BIND_RETRY_INTERVAL);
             }
             result => return result,
         }
@@ -417,14 +421,14 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut bound = None;
     if config.http.enabled {
-        let asked = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
-        let told = |error| format!("cannot listen on {asked}: {error}");
-        wait_until_free(uring::check_free, asked, TAKEN_ADDRESS_WAIT_MAX).map_err(told)?;
-        let mut address = asked;
+        let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
+        let listen_error = |error| format!("cannot listen on {requested}: {error}");
+        wait_until_free(uring::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
+        let mut address = requested;
         for core in &mut sockets {
-            let socket = uring::bind_tcp(address).map_err(told)?;
+            let socket = uring::bind_tcp(address).map_err(listen_error)?;
             // With port 0, the other cores reuse the port assigned to the first socket.
-            address = uring::local_address(&socket).map_err(told)?;
+            address = uring::local_address(&socket).map_err(listen_error)?;
             core.http = Some(socket);
         }
         bound = Some(address);
@@ -435,7 +439,7 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
         let group = bootstrap::resources::group_id(&config.http.unix_socket_group)?;
         let mode = mode.unwrap_or(0o777);
         let bind = |path| uring::bind_unix(path, mode, group);
-        let socket = wait_until_free(bind, path.as_path(), TAKEN_ADDRESS_WAIT_MAX);
+        let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
         // Core 0 accepts connections and distributes them to the other cores.
         sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
     }
@@ -460,7 +464,7 @@ async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) 
 }
 
 /// Waits until a core fails and returns its error.
-async fn failure(events: &flume::Receiver<Event>) -> Result<(), String> {
+async fn wait_for_failure(events: &flume::Receiver<Event>) -> Result<(), String> {
     wait_for(events, usize::MAX, Event::Closed).await
 }
 
@@ -469,10 +473,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_share_the_size_of_the_cache_and_each_has_the_size_of_a_snapshot() {
+    fn cache_limit_is_split_but_snapshot_size_is_per_core() {
         let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n\
             cache-max-memory-size = \"800m\"\ncache-snapshot-memory-size = \"10m\"\n";
-        let config = Effective::from_text(text, |_| None).unwrap().config().unwrap();
+        let config = EffectiveConfig::from_text(text, |_| None).unwrap().config().unwrap();
         let resources = Resources { cores: 4, core_bytes: 1 << 30, files_open_max: 100, cpus: vec![None; 4] };
         let setup = store_setup(&config, &resources, 1, &[]);
         assert_eq!((setup.cache_bytes_max, setup.cache_snapshot_bytes), (200 << 20, 10 << 20));

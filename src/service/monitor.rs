@@ -11,14 +11,14 @@ use tidemark_meta::{Command, RetentionPolicySpec};
 
 use crate::cores::Cores;
 use crate::stats::{self, Statistic};
-use crate::write::{Consistency, Owners, WriteRequest, Writer};
+use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 
 /// The retention policy for statistics, which retains them for one week.
 const POLICY: &str = "monitor";
-const POLICY_NS: i64 = 168 * 3_600_000_000_000;
+const POLICY_DURATION_NS: i64 = 168 * 3_600_000_000_000;
 
 /// Stores statistics periodically until the core shuts down.
-pub async fn run(cores: Cores, writer: Rc<Writer<Owners>>, config: Rc<Config>) {
+pub async fn run(cores: Cores, writer: Rc<Writer<WriteBackend>>, config: Rc<Config>) {
     let interval = config.monitor.store_interval.std().max(Duration::from_secs(1));
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     loop {
@@ -31,7 +31,7 @@ pub async fn run(cores: Cores, writer: Rc<Writer<Owners>>, config: Rc<Config>) {
 
 async fn store(
     cores: &Cores,
-    writer: &Writer<Owners>,
+    writer: &Writer<WriteBackend>,
     config: &Config,
     hostname: &str,
     interval: Duration,
@@ -40,7 +40,7 @@ async fn store(
     if cores.view().current().database(database).is_none() {
         let spec = RetentionPolicySpec {
             name: POLICY.to_owned(),
-            duration: Some(POLICY_NS),
+            duration: Some(POLICY_DURATION_NS),
             replica_n: Some(1),
             shard_group_duration: None,
         };
@@ -48,10 +48,10 @@ async fn store(
         cores.propose(create).await.map_err(|error| error.to_string())?;
     }
     let now = cores.runtime().wall_ns();
-    let mut all = stats::statistics(&stats::of_all_cores(cores).await, config);
-    all.extend(stats::tagged(cores).await);
+    let mut all = stats::statistics(&stats::collect_core_stats(cores).await, config);
+    all.extend(stats::collect_tagged(cores).await);
     all.extend(stats::shards::statistics(cores, config).await);
-    let lines = lines(&all, hostname, now - now.rem_euclid(interval.as_nanos() as i64));
+    let lines = format_lines(&all, hostname, now - now.rem_euclid(interval.as_nanos() as i64));
     let request = WriteRequest {
         database,
         retention_policy: POLICY,
@@ -65,7 +65,7 @@ async fn store(
 }
 
 /// Formats each statistic that has values as one line of line protocol.
-fn lines(statistics: &[Statistic], hostname: &str, time: i64) -> Vec<u8> {
+fn format_lines(statistics: &[Statistic], hostname: &str, time: i64) -> Vec<u8> {
     let mut lines = Vec::new();
     for statistic in statistics.iter().filter(|statistic| !statistic.values.is_empty()) {
         format::put_measurement(&mut lines, statistic.name.as_bytes());
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_statistic_is_a_line_with_the_hosts_name_among_its_tags() {
+    fn statistics_are_formatted_with_a_hostname_tag() {
         let statistic = |tags, values| Statistic { key: String::new(), name: "shard", tags, values };
         let all = [
             statistic(
@@ -101,7 +101,7 @@ mod tests {
             statistic(Vec::new(), Vec::new()),
         ];
         assert_eq!(
-            String::from_utf8(lines(&all, "here", 10)).unwrap(),
+            String::from_utf8(format_lines(&all, "here", 10)).unwrap(),
             "shard,database=d,hostname=here,path=/a\\ b a=1i,b=-2i 10\n"
         );
     }

@@ -4,21 +4,32 @@
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::{Command, Data};
+use tidemark_meta::{ClusterMeta, Command};
 
 use crate::cores::Cores;
-use crate::write::Owners;
+use crate::write::WriteBackend;
 
 /// Precreates shard groups periodically until the core shuts down.
-pub async fn run(cores: Cores, owners: Owners, check_interval: Duration, advance: Duration, slices: u32) {
+pub async fn run(
+    cores: Cores,
+    owners: WriteBackend,
+    check_interval: Duration,
+    advance: Duration,
+    slices: u32,
+) {
     loop {
         cores.runtime().sleep(check_interval).await;
-        if !cores.leads().await {
+        if !cores.is_leader().await {
             continue;
         }
         let now = cores.runtime().wall_ns();
-        for command in due(&cores.view().current(), now, advance.as_nanos() as i64, slices, &owners.silent())
-        {
+        for command in due_commands(
+            &cores.view().current(),
+            now,
+            advance.as_nanos() as i64,
+            slices,
+            &owners.unreachable_nodes(),
+        ) {
             if let Err(error) = cores.propose(command).await {
                 tracing::warn!(%error, "failed to precreate a shard group");
             }
@@ -27,7 +38,13 @@ pub async fn run(cores: Cores, owners: Owners, check_interval: Duration, advance
 }
 
 /// Returns a create command for each retention policy whose last shard group ends within `advance` of `now`.
-fn due(data: &Data, now: i64, advance: i64, slices: u32, silent: &[NodeId]) -> Vec<Command> {
+fn due_commands(
+    data: &ClusterMeta,
+    now: i64,
+    advance: i64,
+    slices: u32,
+    unreachable: &[NodeId],
+) -> Vec<Command> {
     let mut commands = Vec::new();
     for database in &data.databases {
         for policy in &database.retention_policies {
@@ -38,8 +55,8 @@ fn due(data: &Data, now: i64, advance: i64, slices: u32, silent: &[NodeId]) -> V
                     database: database.name.clone(),
                     retention_policy: policy.name.clone(),
                     timestamp: last.end,
-                    slices,
-                    silent: silent.to_vec(),
+                    shards_per_node: slices,
+                    unreachable: unreachable.to_vec(),
                 });
             }
         }
@@ -59,8 +76,8 @@ pub mod tests {
     pub const HOUR: i64 = 3_600 * 1_000_000_000;
 
     /// Returns metadata with one database, one retention policy and one shard group.
-    pub fn with_group(duration: i64, timestamp: i64) -> (Data, Arc<ShardGroupInfo>) {
-        let mut data = Data::default();
+    pub fn with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
+        let mut data = ClusterMeta::default();
         let spec = RetentionPolicySpec { duration: Some(duration), ..RetentionPolicySpec::default() };
         let commands = [
             Command::SetNode {
@@ -76,8 +93,8 @@ pub mod tests {
                 database: "db".to_owned(),
                 retention_policy: String::new(),
                 timestamp,
-                slices: 1,
-                silent: Vec::new(),
+                shards_per_node: 1,
+                unreachable: Vec::new(),
             },
         ];
         for command in commands {
@@ -88,14 +105,14 @@ pub mod tests {
     }
 
     #[test]
-    fn the_next_group_is_due_shortly_before_the_last_one_ends() {
+    fn next_group_is_due_shortly_before_the_last_ends() {
         let (mut data, group) = with_group(48 * HOUR, 10 * 24 * HOUR);
         let half_an_hour = HOUR / 2;
-        assert_eq!(due(&data, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
-        let commands = due(&data, group.end - 1_000, half_an_hour, 0, &[]);
+        assert_eq!(due_commands(&data, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
+        let commands = due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]);
         assert_eq!(commands.len(), 1);
         apply(&mut data, &commands[0]).expect("creates the group");
-        assert_eq!(due(&data, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
+        assert_eq!(due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
         let policy = data.retention_policy("db", "").expect("policy");
         assert_eq!(policy.shard_groups[1].start, group.end);
     }

@@ -19,13 +19,13 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
 use tidemark_engine::model::DatabaseId;
-use tidemark_engine::model::binary::{bytes_of, whole};
-use tidemark_engine::task::notify::Gate;
-use tidemark_meta::{Data, View};
+use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::task::notify::LocalMutex;
+use tidemark_meta::{ClusterMeta, View};
 use tidemark_query::Reject;
 use tidemark_runtime::Runtime;
 
-const FOLDER: &str = "rejects";
+const DIR: &str = "rejects";
 
 /// Limit on the journal's size on disk.
 const BYTES_MAX: u64 = 16 << 20;
@@ -35,13 +35,13 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 
 const AGE_MAX_NS: i64 = 86_400_000_000_000;
 
-const WRITE_EVERY: Duration = Duration::from_secs(2);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Limit on the bytes buffered between flushes. Further lines are dropped.
-const GATHERED_BYTES_MAX: u64 = 1 << 20;
+const BUFFER_BYTES_MAX: u64 = 1 << 20;
 
 /// Bytes of the newest lines that are held in memory to list them or to rewrite the journal.
-const TOLD_BYTES_MAX: u64 = 4 << 20;
+const LOADED_BYTES_MAX: u64 = 4 << 20;
 
 /// A summary of one journal segment.
 struct Segment {
@@ -58,16 +58,16 @@ type Entry = (Option<DatabaseId>, Reject);
 /// Lines that are not on disk yet. They can arrive before the journal is open, because other cores may
 /// already be serving.
 #[derive(Default)]
-pub struct Gathered {
+pub struct RejectBuffer {
     rejects: RefCell<Vec<Entry>>,
     bytes: Cell<u64>,
 }
 
-impl Gathered {
+impl RejectBuffer {
     pub fn add(&self, rejects: Vec<(DatabaseId, Reject)>) {
         for (database, reject) in rejects {
-            let bytes = self.bytes.get() + bytes_in(&reject);
-            if bytes > GATHERED_BYTES_MAX {
+            let bytes = self.bytes.get() + estimated_size(&reject);
+            if bytes > BUFFER_BYTES_MAX {
                 return;
             }
             self.bytes.set(bytes);
@@ -81,68 +81,72 @@ impl Gathered {
     }
 }
 
-pub struct Rejects<D: Disk> {
+pub struct RejectStore<D: Disk> {
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
-    gathered: Rc<Gathered>,
+    buffer: Rc<RejectBuffer>,
     view: View,
     /// Keeps a reader from seeing the journal while it changes.
-    access: Gate,
+    access: LocalMutex,
 }
 
-fn options() -> JournalOptions {
+fn journal_options() -> JournalOptions {
     JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::growing() }
 }
 
-fn bytes_in(reject: &Reject) -> u64 {
+fn estimated_size(reject: &Reject) -> u64 {
     (reject.line.len() + reject.reason.len() + reject.sender.len() + reject.database.len() + 64) as u64
 }
 
-impl<D: Disk> Rejects<D> {
-    pub async fn open(disk: D, gathered: Rc<Gathered>, view: View) -> Result<Self> {
-        let mut replay = Replay::open(disk.clone(), FOLDER, options()).await?;
+impl<D: Disk> RejectStore<D> {
+    pub async fn open(disk: D, buffer: Rc<RejectBuffer>, view: View) -> Result<Self> {
+        let mut replay = Replay::open(disk.clone(), DIR, journal_options()).await?;
         let mut segments = VecDeque::new();
         while let Some(record) = replay.next().await? {
-            note(&mut segments, record.segment.first, &decode(record.body));
+            record_in_segment(
+                &mut segments,
+                record.segment.first_sequence,
+                &decode_reject_record(record.body),
+            );
         }
         let (journal, report) = replay.finish(0).await?;
-        for damage in &report.damages {
+        for corruption in &report.corruptions {
             tracing::warn!(
-                file = damage.file,
-                offset = damage.offset,
-                what = damage.what,
+                file = corruption.file,
+                offset = corruption.offset,
+                what = corruption.reason,
                 "the journal of rejected lines is corrupt"
             );
         }
-        Ok(Self { disk, journal, segments: RefCell::new(segments), gathered, view, access: Gate::new() })
+        Ok(Self { disk, journal, segments: RefCell::new(segments), buffer, view, access: LocalMutex::new() })
     }
 
     /// Periodically flushes buffered lines and removes old ones, until the core shuts down.
     pub async fn run(self: Rc<Self>, runtime: Runtime) {
         loop {
-            runtime.sleep(WRITE_EVERY).await;
-            if let Err(error) = self.write(runtime.wall_ns()).await {
+            runtime.sleep(FLUSH_INTERVAL).await;
+            if let Err(error) = self.flush(runtime.wall_ns()).await {
                 tracing::debug!(%error, "failed to store rejected lines");
             }
         }
     }
 
-    async fn write(&self, now_ns: i64) -> Result<()> {
-        let _inside = self.access.enter().await;
+    async fn flush(&self, now_ns: i64) -> Result<()> {
+        let _guard = self.access.lock().await;
         let meta = self.view.current();
-        let gathered = surviving(self.gathered.take(), &meta);
-        if !gathered.is_empty() {
+        let buffer = without_dropped_databases(self.buffer.take(), &meta);
+        if !buffer.is_empty() {
             let mut record = Record::new();
-            record.extend_from_slice(&encode(&gathered));
+            record.extend_from_slice(&encode_reject_record(&buffer));
             let appended = self.journal.append_record(record).await?;
-            note(&mut self.segments.borrow_mut(), appended.segment.first, &gathered);
+            record_in_segment(&mut self.segments.borrow_mut(), appended.segment.first_sequence, &buffer);
         }
         self.erase_dropped(&meta, now_ns).await?;
-        let is_superfluous = |oldest: &Segment| {
+        let should_evict = |oldest: &Segment| {
             oldest.newest_ns < now_ns - AGE_MAX_NS || self.journal.live_bytes() > BYTES_MAX - SEGMENT_BYTES
         };
-        while self.segments.borrow().front().is_some_and(is_superfluous) {
+        while self.segments.borrow().front().is_some_and(should_evict) {
             if self.segments.borrow().len() == 1 {
                 self.journal.roll().await?;
             }
@@ -155,66 +159,71 @@ impl<D: Disk> Rejects<D> {
 
     /// Rewrites the journal if it has lines of a dropped database or lines without an id. The rewrite is
     /// atomic, and keeps the newest [`LOADED_BYTES_MAX`] bytes of the other lines.
-    async fn erase_dropped(&self, meta: &Data, now_ns: i64) -> Result<()> {
+    async fn erase_dropped(&self, meta: &ClusterMeta, now_ns: i64) -> Result<()> {
         let is_stale = |id: &Option<DatabaseId>| id.is_none_or(|id| is_dropped(id, meta));
         if !self.segments.borrow().iter().any(|segment| segment.databases.iter().any(is_stale)) {
             return Ok(());
         }
         let entries = Vec::from(self.read(meta, now_ns, |_| true).await?.entries);
         let first = self.journal.next_sequence();
-        self.journal.rewrite(&[&encode(&entries)]).await?;
+        self.journal.rewrite(&[&encode_reject_record(&entries)]).await?;
         let mut segments = self.segments.borrow_mut();
         segments.clear();
-        note(&mut segments, first, &entries);
+        record_in_segment(&mut segments, first, &entries);
         Ok(())
     }
 
     /// Returns the lines of a database, newest first. An empty name selects all databases.
     pub async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
-        let _inside = self.access.enter().await;
+        let _guard = self.access.lock().await;
         let meta = self.view.current();
         let is_wanted = |(id, reject): &Entry| {
             (database.is_empty() || reject.database == database)
                 && meta.database(&reject.database).is_some_and(|current| Some(current.id) == *id)
         };
         let mut found = self.read(&meta, now_ns, is_wanted).await?;
-        found.extend(self.gathered.rejects.borrow().iter().filter(|entry| is_wanted(entry)).cloned());
+        found.extend(self.buffer.rejects.borrow().iter().filter(|entry| is_wanted(entry)).cloned());
         Ok(found.entries.into_iter().rev().map(|(_, reject)| reject).collect())
     }
 
     /// Reads the newest wanted lines from the journal, except expired ones and those of dropped databases.
-    async fn read(&self, meta: &Data, now_ns: i64, is_wanted: impl Fn(&Entry) -> bool) -> Result<Newest> {
-        let mut found = Newest::default();
-        let mut replay = Replay::open(self.disk.clone(), FOLDER, options()).await?;
+    async fn read(
+        &self,
+        meta: &ClusterMeta,
+        now_ns: i64,
+        is_wanted: impl Fn(&Entry) -> bool,
+    ) -> Result<NewestEntries> {
+        let mut found = NewestEntries::default();
+        let mut replay = Replay::open(self.disk.clone(), DIR, journal_options()).await?;
         while let Some(record) = replay.next().await? {
-            let entries = surviving(decode(record.body), meta).into_iter();
+            let entries = without_dropped_databases(decode_reject_record(record.body), meta).into_iter();
             found.extend(entries.filter(|entry| entry.1.time_ns >= now_ns - AGE_MAX_NS && is_wanted(entry)));
         }
         Ok(found)
     }
 
     pub async fn close(&self, now_ns: i64) -> Result<()> {
-        self.write(now_ns).await?;
+        self.flush(now_ns).await?;
         self.journal.close().await
     }
 }
 
 /// The last [`LOADED_BYTES_MAX`] bytes of a sequence of lines, oldest first.
 #[derive(Default)]
-struct Newest {
+struct NewestEntries {
     entries: VecDeque<Entry>,
     bytes: u64,
 }
 
-impl Newest {
+impl NewestEntries {
     fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
         for entry in entries {
-            self.bytes += bytes_in(&entry.1);
+            self.bytes += estimated_size(&entry.1);
             self.entries.push_back(entry);
-            while self.bytes > TOLD_BYTES_MAX
+            while self.bytes > LOADED_BYTES_MAX
                 && let Some((_, oldest)) = self.entries.pop_front()
             {
-                self.bytes -= bytes_in(&oldest);
+                self.bytes -= estimated_size(&oldest);
             }
         }
     }
@@ -222,12 +231,12 @@ impl Newest {
 
 /// Returns whether a database was dropped. An id that is not assigned yet only means that the metadata is
 /// stale.
-fn is_dropped(id: DatabaseId, meta: &Data) -> bool {
+fn is_dropped(id: DatabaseId, meta: &ClusterMeta) -> bool {
     id.0 <= meta.last_id && meta.database_by_id(id).is_none()
 }
 
 /// Removes the lines of dropped databases. A line without an id gets the id that its database name has now.
-fn surviving(mut entries: Vec<Entry>, meta: &Data) -> Vec<Entry> {
+fn without_dropped_databases(mut entries: Vec<Entry>, meta: &ClusterMeta) -> Vec<Entry> {
     entries.retain_mut(|(id, reject)| {
         *id = id.or_else(|| Some(meta.database(&reject.database)?.id));
         id.is_some_and(|id| !is_dropped(id, meta))
@@ -235,22 +244,22 @@ fn surviving(mut entries: Vec<Entry>, meta: &Data) -> Vec<Entry> {
     entries
 }
 
-fn encode(entries: &[Entry]) -> Vec<u8> {
+fn encode_reject_record(entries: &[Entry]) -> Vec<u8> {
     let lists: (Vec<Reject>, Vec<DatabaseId>) =
         entries.iter().filter_map(|(id, reject)| Some((reject.clone(), (*id)?))).unzip();
-    bytes_of(&lists)
+    encode(&lists)
 }
 
 /// Returns no lines for a malformed record.
-fn decode(body: &[u8]) -> Vec<Entry> {
-    if let Ok((rejects, ids)) = whole::<(Vec<Reject>, Vec<DatabaseId>)>(body) {
+fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
+    if let Ok((rejects, ids)) = decode_exact::<(Vec<Reject>, Vec<DatabaseId>)>(body) {
         return ids.into_iter().map(Some).zip(rejects).collect();
     }
-    whole::<Vec<Reject>>(body).unwrap_or_default().into_iter().map(|reject| (None, reject)).collect()
+    decode_exact::<Vec<Reject>>(body).unwrap_or_default().into_iter().map(|reject| (None, reject)).collect()
 }
 
 /// Records that the segment which starts at sequence `first` holds these lines.
-fn note(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
+fn record_in_segment(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
     let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
     let databases = entries.iter().map(|(id, _)| *id);
     match segments.back_mut() {
@@ -275,8 +284,8 @@ mod tests {
         Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: false }
     }
 
-    fn change(view: &View, commands: &[Command]) {
-        let mut meta = Data::clone(&view.current());
+    fn apply_commands(view: &View, commands: &[Command]) {
+        let mut meta = ClusterMeta::clone(&view.current());
         commands.iter().for_each(|command| _ = apply(&mut meta, command).expect("applies"));
         view.install(meta.into());
     }
@@ -284,7 +293,7 @@ mod tests {
     /// Returns metadata with the databases `a` and `b`.
     fn view() -> View {
         let view = View::default();
-        change(&view, &[create("a"), create("b")]);
+        apply_commands(&view, &[create("a"), create("b")]);
         view
     }
 
@@ -303,76 +312,80 @@ mod tests {
         (id, reject)
     }
 
-    async fn lines(rejects: &Rejects<SimDisk>, database: &str, now: i64) -> Vec<String> {
+    async fn lines(rejects: &RejectStore<SimDisk>, database: &str, now: i64) -> Vec<String> {
         rejects.list(database, now).await.expect("a list").into_iter().map(|reject| reject.line).collect()
     }
 
     #[test]
-    fn refused_lines_outlast_a_restart_and_go_after_a_day() {
+    fn rejects_survive_restart_and_expire_after_a_day() {
         let simulation = Simulation::new(1);
         simulation.block_on(async move {
             let disk = SimDisk::new(1);
-            let gathered = Rc::<Gathered>::default();
-            gathered.add(vec![reject(1, "a", "one".into())]);
-            let rejects = Rejects::open(disk.clone(), Rc::clone(&gathered), view()).await.expect("it opens");
-            gathered.add(vec![reject(2, "b", "two".into())]);
+            let buffer = Rc::<RejectBuffer>::default();
+            buffer.add(vec![reject(1, "a", "one".into())]);
+            let rejects =
+                RejectStore::open(disk.clone(), Rc::clone(&buffer), view()).await.expect("it opens");
+            buffer.add(vec![reject(2, "b", "two".into())]);
             assert_eq!(lines(&rejects, "", 3).await, ["two", "one"], "buffered lines must be listed");
             rejects.close(3).await.expect("written");
-            let rejects = Rejects::open(disk, Rc::clone(&gathered), view()).await.expect("it opens");
-            gathered.add(vec![reject(AGE_MAX_NS, "a", "three".into())]);
-            rejects.write(AGE_MAX_NS).await.expect("written");
+            let rejects = RejectStore::open(disk, Rc::clone(&buffer), view()).await.expect("it opens");
+            buffer.add(vec![reject(AGE_MAX_NS, "a", "three".into())]);
+            rejects.flush(AGE_MAX_NS).await.expect("written");
             assert_eq!(lines(&rejects, "a", AGE_MAX_NS).await, ["three", "one"]);
             assert_eq!(lines(&rejects, "a", AGE_MAX_NS + 2).await, ["three"]);
-            rejects.write(3 * AGE_MAX_NS).await.expect("written");
+            rejects.flush(3 * AGE_MAX_NS).await.expect("written");
             assert!(rejects.segments.borrow().is_empty());
         });
     }
 
     #[test]
-    fn the_oldest_make_room() {
+    fn oldest_rejects_are_evicted_at_the_size_limit() {
         let simulation = Simulation::new(1);
         simulation.block_on(async move {
-            let rejects = Rejects::open(SimDisk::new(1), Rc::default(), view()).await.expect("it opens");
+            let rejects = RejectStore::open(SimDisk::new(1), Rc::default(), view()).await.expect("it opens");
             for at in 0..40 {
-                rejects.gathered.add(vec![reject(at, "a", format!("{at}{}", "x".repeat(900_000)))]);
-                rejects.write(at).await.expect("written");
+                rejects.buffer.add(vec![reject(at, "a", format!("{at}{}", "x".repeat(900_000)))]);
+                rejects.flush(at).await.expect("written");
                 assert!(rejects.journal.live_bytes() <= BYTES_MAX, "{}", rejects.journal.live_bytes());
             }
-            let kept = lines(&rejects, "a", 40).await;
-            assert!(kept.len() >= 3 && kept[0].starts_with("39x"), "{}", kept.len());
+            let retained = lines(&rejects, "a", 40).await;
+            assert!(retained.len() >= 3 && retained[0].starts_with("39x"), "{}", retained.len());
         });
     }
 
     #[test]
-    fn lines_of_a_dropped_database_are_hidden_at_once_and_then_erased() {
+    fn rejects_of_dropped_database_are_hidden_then_erased() {
         Simulation::new(1).block_on(async move {
             let (disk, current) = (SimDisk::new(1), view());
-            let rejects = Rejects::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            let rejects =
+                RejectStore::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
             // Records of version 1 have no ids.
             let mut record = Record::new();
-            record.extend_from_slice(&bytes_of(&vec![
+            record.extend_from_slice(&encode(&vec![
                 reject(1, "a", "a1".into()).1,
                 reject(1, "b", "b1".into()).1,
             ]));
             rejects.journal.append_record(record).await.expect("written");
             rejects.journal.close().await.expect("closed");
-            let rejects = Rejects::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            let rejects =
+                RejectStore::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
             assert_eq!(lines(&rejects, "", 1).await, ["b1", "a1"]);
-            rejects.gathered.add(vec![reject(2, "a", "a2".into()), reject(2, "b", "b2".into())]);
-            rejects.write(2).await.expect("written");
-            rejects.gathered.add(vec![reject(3, "a", "a3".into())]);
+            rejects.buffer.add(vec![reject(2, "a", "a2".into()), reject(2, "b", "b2".into())]);
+            rejects.flush(2).await.expect("written");
+            rejects.buffer.add(vec![reject(3, "a", "a3".into())]);
 
-            change(&current, &[Command::DropDatabase { name: "a".into() }, create("a")]);
+            apply_commands(&current, &[Command::DropDatabase { name: "a".into() }, create("a")]);
             assert_eq!(lines(&rejects, "", 3).await, ["b2", "b1"]);
-            rejects.write(3).await.expect("written");
-            rejects.gathered.add(vec![reject(4, "b", "b4".into())]);
+            rejects.flush(3).await.expect("written");
+            rejects.buffer.add(vec![reject(4, "b", "b4".into())]);
             rejects.close(4).await.expect("written");
 
             // Stale metadata must not erase anything.
-            let rejects = Rejects::open(disk.clone(), Rc::default(), View::default()).await.expect("opens");
+            let rejects =
+                RejectStore::open(disk.clone(), Rc::default(), View::default()).await.expect("opens");
             rejects.close(4).await.expect("written");
             // With the metadata from before the drop, any line that was only hidden would be listed.
-            let rejects = Rejects::open(disk, Rc::default(), view()).await.expect("opens");
+            let rejects = RejectStore::open(disk, Rc::default(), view()).await.expect("opens");
             assert_eq!(lines(&rejects, "", 4).await, ["b4", "b2", "b1"]);
         });
     }

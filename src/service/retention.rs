@@ -4,21 +4,21 @@
 use std::time::Duration;
 
 use tidemark_engine::model::ShardGroupId;
-use tidemark_meta::{Command, Data};
-use tidemark_runtime::retention_clock::settled;
+use tidemark_meta::{ClusterMeta, Command};
+use tidemark_runtime::retention_clock::retention_time;
 
 use crate::cores::Cores;
 
 /// A deleted shard group stays in the metadata for two weeks, so that late messages about it can be
 /// recognized.
-const REMEMBERED_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
+const DELETED_GROUP_RETENTION_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
 
 /// Enforces retention periodically until the core shuts down.
 pub async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
-        if cores.leads().await {
-            enforce(&cores, settled(cores.runtime().wall_ns())).await;
+        if cores.is_leader().await {
+            enforce(&cores, retention_time(cores.runtime().wall_ns())).await;
         }
     }
 }
@@ -32,8 +32,8 @@ pub async fn enforce(cores: &Cores, now: i64) {
             tracing::warn!(shard_group = id.0, %error, "failed to delete an expired shard group; will retry");
         }
     }
-    let before = now.saturating_sub(REMEMBERED_NS);
-    if forgettable(&data, before)
+    let before = now.saturating_sub(DELETED_GROUP_RETENTION_NS);
+    if has_prunable_groups(&data, before)
         && let Err(error) = cores.propose(Command::PruneShardGroups { before }).await
     {
         tracing::warn!(%error, "failed to prune deleted shard groups; will retry");
@@ -41,7 +41,7 @@ pub async fn enforce(cores: &Cores, now: i64) {
 }
 
 /// Returns the live shard groups that ended before their policy's retention window.
-fn expired(data: &Data, now: i64) -> Vec<ShardGroupId> {
+fn expired(data: &ClusterMeta, now: i64) -> Vec<ShardGroupId> {
     policies(data)
         .filter(|policy| policy.duration > 0)
         .flat_map(|policy| {
@@ -53,12 +53,12 @@ fn expired(data: &Data, now: i64) -> Vec<ShardGroupId> {
         .collect()
 }
 
-fn forgettable(data: &Data, before: i64) -> bool {
+fn has_prunable_groups(data: &ClusterMeta, before: i64) -> bool {
     policies(data)
         .any(|policy| policy.shard_groups.iter().any(|group| group.deleted_at.is_some_and(|at| at < before)))
 }
 
-fn policies(data: &Data) -> impl Iterator<Item = &tidemark_meta::RetentionPolicyInfo> {
+fn policies(data: &ClusterMeta) -> impl Iterator<Item = &tidemark_meta::RetentionPolicyInfo> {
     data.databases.iter().flat_map(|database| database.retention_policies.iter().map(|policy| &**policy))
 }
 
@@ -68,15 +68,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_goes_when_its_last_point_is_too_old_and_not_before() {
+    fn group_expires_only_after_its_last_point_does() {
         let (data, group) = with_group(48 * HOUR, 10 * 24 * HOUR);
-        let kept_until = group.end + 48 * HOUR;
-        assert_eq!(expired(&data, kept_until), vec![]);
-        assert_eq!(expired(&data, kept_until + 1), vec![group.id]);
+        let retained_until = group.end + 48 * HOUR;
+        assert_eq!(expired(&data, retained_until), vec![]);
+        assert_eq!(expired(&data, retained_until + 1), vec![group.id]);
     }
 
     #[test]
-    fn a_policy_that_keeps_for_ever_loses_nothing() {
+    fn infinite_retention_expires_nothing() {
         let (data, _) = with_group(0, 0);
         assert_eq!(expired(&data, i64::MAX), vec![]);
     }

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use tidemark_influxql::{quote_ident, quote_string};
 
-use super::connection::{Ask, Connection};
-use super::response::plain;
+use super::connection::{Connection, QueryRequest};
+use super::response::value_to_string;
 
 /// How long a fetched list stays valid.
-const AGE_MAX: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 /// How long a failed lookup is cached, so that an unresponsive server does not delay every key press.
-const FAILURE_AGE_MAX: Duration = Duration::from_secs(5);
+const FAILURE_TTL: Duration = Duration::from_secs(5);
 /// Timeout of one lookup, which blocks the line editor.
-const WAIT_MAX: Duration = Duration::from_millis(400);
+const FETCH_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum number of names in a list.
 const NAMES_MAX: usize = 1_000;
 /// Maximum number of cached lists. The cache is cleared when it is full.
@@ -24,7 +24,7 @@ const LISTS_MAX: usize = 200;
 
 /// Identifies a list of names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum List {
+pub enum NameList {
     Databases,
     Policies {
         database: String,
@@ -64,7 +64,7 @@ struct State {
     /// If `None`, lookups return only cached lists.
     connection: Option<Connection>,
     database: String,
-    lists: HashMap<List, (Instant, Duration, Arc<[Name]>)>,
+    lists: HashMap<NameList, (Instant, Duration, Arc<[Name]>)>,
 }
 
 impl Catalog {
@@ -91,60 +91,60 @@ impl Catalog {
     }
 
     /// Clears the cache, so that every list is fetched again.
-    pub fn forget(&self) {
+    pub fn invalidate(&self) {
         if let Ok(mut state) = self.0.lock() {
             state.lists.clear();
         }
     }
 
     /// Returns a list from the cache or the server. The list is empty if the lookup fails or times out.
-    pub fn names(&self, list: List) -> Arc<[Name]> {
+    pub fn names(&self, list: NameList) -> Arc<[Name]> {
         let Ok(mut state) = self.0.lock() else { return Arc::new([]) };
-        if let Some((since, age_max, names)) = state.lists.get(&list)
-            && since.elapsed() < *age_max
+        if let Some((fetched_at, ttl, names)) = state.lists.get(&list)
+            && fetched_at.elapsed() < *ttl
         {
             return names.clone();
         }
         let Some(connection) = state.connection.clone() else { return Arc::new([]) };
-        let asked = ask(&connection, &list);
-        let age_max = if asked.is_some() { AGE_MAX } else { FAILURE_AGE_MAX };
-        let names: Arc<[Name]> = asked.unwrap_or_default().into();
+        let fetched = fetch(&connection, &list);
+        let ttl = if fetched.is_some() { CACHE_TTL } else { FAILURE_TTL };
+        let names: Arc<[Name]> = fetched.unwrap_or_default().into();
         if state.lists.len() >= LISTS_MAX {
             state.lists.clear();
         }
-        state.lists.insert(list, (Instant::now(), age_max, names.clone()));
+        state.lists.insert(list, (Instant::now(), ttl, names.clone()));
         names
     }
 
     #[cfg(test)]
-    pub fn know(&self, list: List, names: &[(&str, &str)]) {
+    pub fn insert(&self, list: NameList, names: &[(&str, &str)]) {
         let names: Vec<Name> = names
             .iter()
             .map(|(text, field_type)| Name { text: (*text).into(), field_type: (*field_type).into() })
             .collect();
-        self.0.lock().unwrap().lists.insert(list, (Instant::now(), AGE_MAX, names.into()));
+        self.0.lock().unwrap().lists.insert(list, (Instant::now(), CACHE_TTL, names.into()));
     }
 }
 
 /// Returns the statement that fetches a list, the database to run it on, and the index of the name column.
-fn statement(list: &List) -> (String, &str, usize) {
+fn statement(list: &NameList) -> (String, &str, usize) {
     let from = |measurement: &str| match measurement {
         "" => String::new(),
         measurement => format!(" FROM {}", quote_ident(measurement)),
     };
     match list {
-        List::Databases => ("SHOW DATABASES".to_owned(), "", 0),
-        List::Policies { database } => {
+        NameList::Databases => ("SHOW DATABASES".to_owned(), "", 0),
+        NameList::Policies { database } => {
             (format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)), database, 0)
         }
-        List::Measurements { database } => (format!("SHOW MEASUREMENTS LIMIT {NAMES_MAX}"), database, 0),
-        List::Tags { database, measurement } => {
+        NameList::Measurements { database } => (format!("SHOW MEASUREMENTS LIMIT {NAMES_MAX}"), database, 0),
+        NameList::Tags { database, measurement } => {
             (format!("SHOW TAG KEYS{} LIMIT {NAMES_MAX}", from(measurement)), database, 0)
         }
-        List::Fields { database, measurement } => {
+        NameList::Fields { database, measurement } => {
             (format!("SHOW FIELD KEYS{} LIMIT {NAMES_MAX}", from(measurement)), database, 0)
         }
-        List::TagValues { database, measurement, tag } => (
+        NameList::TagValues { database, measurement, tag } => (
             format!("SHOW TAG VALUES{} WITH KEY = {} LIMIT {NAMES_MAX}", from(measurement), quote_ident(tag)),
             database,
             1,
@@ -152,23 +152,28 @@ fn statement(list: &List) -> (String, &str, usize) {
     }
 }
 
-fn ask(connection: &Connection, list: &List) -> Option<Vec<Name>> {
-    let is_without_database = *list != List::Databases && statement(list).1.is_empty();
-    if is_without_database {
+fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
+    let is_database_missing = *list != NameList::Databases && statement(list).1.is_empty();
+    if is_database_missing {
         return Some(Vec::new());
     }
     let (text, database, column) = statement(list);
-    let ask = Ask { text, database: database.to_owned(), limit: Some(WAIT_MAX), ..Ask::default() };
-    let answer = connection.query_whole(&ask).ok()?;
-    if answer.first_error().is_some() {
+    let request = QueryRequest {
+        text,
+        database: database.to_owned(),
+        timeout: Some(FETCH_TIMEOUT),
+        ..QueryRequest::default()
+    };
+    let response = connection.query_buffered(&request).ok()?;
+    if response.first_error().is_some() {
         return None;
     }
-    let rows = answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-    let is_field = matches!(list, List::Fields { .. });
+    let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
+    let is_field = matches!(list, NameList::Fields { .. });
     let mut names: Vec<Name> = Vec::new();
     for row in rows.take(NAMES_MAX) {
-        let text = row.get(column).map(plain).unwrap_or_default();
-        let field_type = row.get(1).filter(|_| is_field).map(plain).unwrap_or_default();
+        let text = row.get(column).map(value_to_string).unwrap_or_default();
+        let field_type = row.get(1).filter(|_| is_field).map(value_to_string).unwrap_or_default();
         names.push(Name { text, field_type });
     }
     names.sort_by(|a, b| a.text.cmp(&b.text));
@@ -186,23 +191,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_quoted_in_what_is_asked() {
-        let list = List::TagValues { database: "d".into(), measurement: "a b".into(), tag: "x\"y".into() };
+    fn lookup_statements_quote_identifiers() {
+        let list =
+            NameList::TagValues { database: "d".into(), measurement: "a b".into(), tag: "x\"y".into() };
         assert_eq!(
             statement(&list),
             ("SHOW TAG VALUES FROM \"a b\" WITH KEY = \"x\\\"y\" LIMIT 1000".to_owned(), "d", 1)
         );
-        let list = List::Tags { database: "d".into(), measurement: String::new() };
+        let list = NameList::Tags { database: "d".into(), measurement: String::new() };
         assert_eq!(statement(&list).0, "SHOW TAG KEYS LIMIT 1000");
     }
 
     #[test]
-    fn without_a_server_only_what_is_known_is_told() {
+    fn disconnected_catalog_returns_only_cached_names() {
         let catalog = Catalog::new();
-        assert!(catalog.names(List::Databases).is_empty());
-        catalog.know(List::Databases, &[("d", "")]);
-        assert_eq!(catalog.names(List::Databases)[0].text, "d");
-        catalog.forget();
-        assert!(catalog.names(List::Databases).is_empty());
+        assert!(catalog.names(NameList::Databases).is_empty());
+        catalog.insert(NameList::Databases, &[("d", "")]);
+        assert_eq!(catalog.names(NameList::Databases)[0].text, "d");
+        catalog.invalidate();
+        assert!(catalog.names(NameList::Databases).is_empty());
     }
 }

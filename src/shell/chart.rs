@@ -6,11 +6,11 @@ use chrono::DateTime;
 use nu_ansi_term::Color;
 use serde_json::Value;
 
-use super::format::{Formatter, visible};
-use super::response::{Answer, Series};
+use super::format::{Formatter, escape_controls};
+use super::response::{QueryResponse, Series};
 
 /// Columns and rows to assume when the output is not a terminal.
-const SIZE: (usize, usize) = (80, 24);
+const DEFAULT_SIZE: (usize, usize) = (80, 24);
 /// Maximum height of a chart, in terminal rows.
 const HEIGHT_MAX: usize = 24;
 /// Maximum number of points to plot. This is far more than a terminal can resolve.
@@ -18,15 +18,14 @@ const POINTS_MAX: usize = 1_000_000;
 /// Maximum number of lines to plot. More would be hard to distinguish.
 const LINES_MAX: usize = 12;
 
-const COLOURS: [Color; 6] =
-    [Color::Cyan, Color::Yellow, Color::Green, Color::Purple, Color::Red, Color::Blue];
+const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Purple, Color::Red, Color::Blue];
 
 pub struct Chart {
     size: (usize, usize),
     is_terminal: bool,
     lines: Vec<Line>,
     points: usize,
-    left_out: usize,
+    skipped_lines: usize,
 }
 
 /// One plotted line, which shows a numeric column of a series.
@@ -40,19 +39,19 @@ impl Chart {
     /// Creates a chart. `size` is the terminal's columns and rows, or `None` if there is no terminal.
     pub fn new(size: Option<(usize, usize)>) -> Self {
         Self {
-            size: size.unwrap_or(SIZE),
+            size: size.unwrap_or(DEFAULT_SIZE),
             is_terminal: size.is_some(),
             lines: Vec::new(),
             points: 0,
-            left_out: 0,
+            skipped_lines: 0,
         }
     }
 
-    fn take(&mut self, series: &Series) {
-        let Some(time_at) = series.columns.iter().position(|column| column == "time") else { return };
+    fn add_series(&mut self, series: &Series) {
+        let Some(time_index) = series.columns.iter().position(|column| column == "time") else { return };
         for (at, column) in series.columns.iter().enumerate() {
             let is_numeric = series.values.iter().any(|row| row.get(at).is_some_and(Value::is_number));
-            if at == time_at || !is_numeric {
+            if at == time_index || !is_numeric {
                 continue;
             }
             let name = line_name(series, column);
@@ -63,12 +62,12 @@ impl Chart {
                     self.lines.len() - 1
                 }
                 None => {
-                    self.left_out += 1;
+                    self.skipped_lines += 1;
                     continue;
                 }
             };
             for row in &series.values {
-                let time = row.get(time_at).and_then(Value::as_i64);
+                let time = row.get(time_index).and_then(Value::as_i64);
                 let value = row.get(at).and_then(Value::as_f64).filter(|value| value.is_finite());
                 if let (Some(time), Some(value), true) = (time, value, self.points < POINTS_MAX) {
                     self.lines[position].points.push((time, value));
@@ -88,21 +87,21 @@ fn line_name(series: &Series, column: &str) -> String {
 }
 
 impl Formatter for Chart {
-    fn answer(&mut self, answer: Answer, _: &mut dyn Write) -> io::Result<()> {
-        answer.results.iter().flat_map(|result| &result.series).for_each(|series| self.take(series));
+    fn write_chunk(&mut self, response: QueryResponse, _: &mut dyn Write) -> io::Result<()> {
+        response.results.iter().flat_map(|result| &result.series).for_each(|series| self.add_series(series));
         Ok(())
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
         self.lines.retain(|line| !line.points.is_empty());
-        let Some(extent) = Extent::of(&self.lines) else {
+        let Some(bounds) = Bounds::from_lines(&self.lines) else {
             return writeln!(out, "(nothing to chart: the result has no numeric time series)");
         };
-        self.draw(&extent, out)?;
+        self.draw(&bounds, out)?;
         for (at, line) in self.lines.iter().enumerate() {
-            writeln!(out, "  {} {}", self.coloured("⣿", at), visible(&line.name))?;
+            writeln!(out, "  {} {}", self.colorize("⣿", at), escape_controls(&line.name))?;
         }
-        if self.left_out > 0 {
+        if self.skipped_lines > 0 {
             writeln!(out, "  some series are omitted: a chart shows at most {LINES_MAX} lines")?;
         }
         if self.points == POINTS_MAX {
@@ -113,9 +112,9 @@ impl Formatter for Chart {
 }
 
 impl Chart {
-    fn draw(&self, extent: &Extent, out: &mut dyn Write) -> io::Result<()> {
+    fn draw(&self, bounds: &Bounds, out: &mut dyn Write) -> io::Result<()> {
         let height = (self.size.1 * 2 / 3).clamp(6, HEIGHT_MAX);
-        let labels: Vec<String> = (0..height).map(|row| extent.label(row, height)).collect();
+        let labels: Vec<String> = (0..height).map(|row| bounds.label(row, height)).collect();
         let margin = labels.iter().map(String::len).max().unwrap_or_default();
         let width = self.size.0.saturating_sub(margin + 3).max(10);
         let mut canvas = Canvas::new(width, height);
@@ -124,8 +123,8 @@ impl Chart {
             points.sort_unstable_by_key(|point| point.0);
             let mut previous = None;
             for (time, value) in points {
-                let dot = extent.dot(time, value, &canvas);
-                canvas.segment(previous.unwrap_or(dot), dot, at);
+                let dot = bounds.to_dot(time, value, &canvas);
+                canvas.draw_segment(previous.unwrap_or(dot), dot, at);
                 previous = Some(dot);
             }
         }
@@ -136,36 +135,36 @@ impl Chart {
             for column in 0..width {
                 let (dots, line) = canvas.cells[row * width + column];
                 match char::from_u32(0x2800 + u32::from(dots)).filter(|_| dots != 0) {
-                    Some(char) => write!(out, "{}", self.coloured(&char.to_string(), usize::from(line)))?,
+                    Some(char) => write!(out, "{}", self.colorize(&char.to_string(), usize::from(line)))?,
                     None => write!(out, " ")?,
                 }
             }
             writeln!(out)?;
         }
         writeln!(out, "{:margin$} └{}", "", "─".repeat(width))?;
-        let (from, until) = extent.times();
-        let gap = width.saturating_sub(from.len() + until.len());
-        writeln!(out, "{:margin$}  {from}{:gap$}{until}", "", "")
+        let (start, end) = bounds.time_labels();
+        let gap = width.saturating_sub(start.len() + end.len());
+        writeln!(out, "{:margin$}  {start}{:gap$}{end}", "", "")
     }
 
-    fn coloured(&self, text: &str, line: usize) -> String {
+    fn colorize(&self, text: &str, line: usize) -> String {
         match self.is_terminal && std::env::var_os("NO_COLOR").is_none() {
-            true => COLOURS[line % COLOURS.len()].paint(text).to_string(),
+            true => COLORS[line % COLORS.len()].paint(text).to_string(),
             false => text.to_owned(),
         }
     }
 }
 
 /// The ranges of both axes.
-struct Extent {
+struct Bounds {
     time_first: i64,
     time_last: i64,
     low: f64,
     high: f64,
 }
 
-impl Extent {
-    fn of(lines: &[Line]) -> Option<Self> {
+impl Bounds {
+    fn from_lines(lines: &[Line]) -> Option<Self> {
         let points = || lines.iter().flat_map(|line| &line.points);
         let (mut low, mut high) = (f64::INFINITY, f64::NEG_INFINITY);
         for &(_, value) in points() {
@@ -174,8 +173,8 @@ impl Extent {
         }
         // Widen an empty range so that a constant series is centered.
         if low == high {
-            let room = if low == 0.0 { 1.0 } else { low.abs() / 2.0 };
-            (low, high) = (low - room, high + room);
+            let padding = if low == 0.0 { 1.0 } else { low.abs() / 2.0 };
+            (low, high) = (low - padding, high + padding);
         }
         Some(Self {
             time_first: points().map(|point| point.0).min()?,
@@ -187,37 +186,37 @@ impl Extent {
 
     /// Returns the y-axis label of a row.
     fn label(&self, row: usize, height: usize) -> String {
-        let share = 1.0 - row as f64 / (height - 1) as f64;
-        let value = self.low * (1.0 - share) + self.high * share;
-        let size = self.low.abs().max(self.high.abs());
-        match size {
-            size if size >= 1e7 || (size < 1e-3 && size > 0.0) => format!("{value:.3e}"),
-            size if size >= 1000.0 => format!("{value:.0}"),
-            size if size >= 10.0 => format!("{value:.1}"),
+        let fraction = 1.0 - row as f64 / (height - 1) as f64;
+        let value = self.low * (1.0 - fraction) + self.high * fraction;
+        let magnitude = self.low.abs().max(self.high.abs());
+        match magnitude {
+            magnitude if magnitude >= 1e7 || (magnitude < 1e-3 && magnitude > 0.0) => format!("{value:.3e}"),
+            magnitude if magnitude >= 1000.0 => format!("{value:.0}"),
+            magnitude if magnitude >= 10.0 => format!("{value:.1}"),
             _ => format!("{value:.3}"),
         }
     }
 
-    fn dot(&self, time: i64, value: f64, canvas: &Canvas) -> (i64, i64) {
+    fn to_dot(&self, time: i64, value: f64, canvas: &Canvas) -> (i64, i64) {
         let span = (i128::from(self.time_last) - i128::from(self.time_first)).max(1) as f64;
-        let along = (i128::from(time) - i128::from(self.time_first)) as f64 / span;
+        let x_fraction = (i128::from(time) - i128::from(self.time_first)) as f64 / span;
         // Halve before subtracting, because the difference of two large values can overflow.
-        let up = (value / 2.0 - self.low / 2.0) / (self.high / 2.0 - self.low / 2.0);
+        let y_fraction = (value / 2.0 - self.low / 2.0) / (self.high / 2.0 - self.low / 2.0);
         let (right, bottom) = ((canvas.width * 2 - 1) as f64, (canvas.height * 4 - 1) as f64);
-        ((along * right).round() as i64, ((1.0 - up) * bottom).round() as i64)
+        ((x_fraction * right).round() as i64, ((1.0 - y_fraction) * bottom).round() as i64)
     }
 
     /// Formats both ends of the time axis, with a precision that suits its length.
-    fn times(&self) -> (String, String) {
+    fn time_labels(&self) -> (String, String) {
         let day = 86_400_000_000_000i128;
         let span = i128::from(self.time_last) - i128::from(self.time_first);
-        let form = match span {
+        let pattern = match span {
             span if span > 60 * day => "%Y-%m-%d",
             span if span > 10_000_000_000 => "%Y-%m-%d %H:%M:%S",
             _ => "%Y-%m-%d %H:%M:%S%.6f",
         };
-        let show = |time: i64| DateTime::from_timestamp_nanos(time).format(form).to_string();
-        (show(self.time_first), show(self.time_last))
+        let format_time = |time: i64| DateTime::from_timestamp_nanos(time).format(pattern).to_string();
+        (format_time(self.time_first), format_time(self.time_last))
     }
 }
 
@@ -244,14 +243,14 @@ impl Canvas {
     }
 
     /// Draws a straight line between two dots.
-    fn segment(&mut self, from: (i64, i64), to: (i64, i64), line: usize) {
+    fn draw_segment(&mut self, from: (i64, i64), to: (i64, i64), line: usize) {
         let steps = (to.0 - from.0).abs().max((to.1 - from.1).abs());
         for step in 0..=steps {
-            let part = |from: i64, to: i64| match steps {
+            let interpolate = |from: i64, to: i64| match steps {
                 0 => from,
                 steps => from + ((to - from) * step + (to - from).signum() * steps / 2) / steps,
             };
-            self.set(part(from.0, to.0), part(from.1, to.1), line);
+            self.set(interpolate(from.0, to.0), interpolate(from.1, to.1), line);
         }
     }
 }
@@ -262,13 +261,13 @@ mod tests {
 
     fn chart(text: &str) -> String {
         let (mut chart, mut out) = (Chart::new(None), Vec::new());
-        chart.answer(serde_json::from_str(text).unwrap(), &mut out).unwrap();
+        chart.write_chunk(serde_json::from_str(text).unwrap(), &mut out).unwrap();
         chart.finish(&mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn a_rising_line_rises() {
+    fn increasing_values_slope_upward() {
         let text = chart(
             r#"{"results":[{"series":[{"name":"m","tags":{"h":"a"},"columns":["time","v","s"],
                 "values":[[0,0,"x"],[60000000000,10,"y"]]}]}]}"#,
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_answers_are_drawn_or_refused() {
+    fn empty_and_extreme_results_are_handled() {
         assert!(chart(r#"{"results":[{}]}"#).starts_with("(nothing to chart"));
         for values in [
             "[[5,1]]",

@@ -4,47 +4,47 @@ use std::io::{self, Write};
 
 use tidemark_influxql::quote_ident;
 
-use super::connection::{Ask, Failure, WriteTo};
+use super::connection::{QueryRequest, RequestError, WriteTarget};
 use super::format::{FORMATS, Format, Tabwriter};
 use super::names::{database_and_policy, insert};
 use super::query::{self, View};
-use super::response::plain;
-use super::session::{PRECISIONS, Result, Session, Stop};
+use super::response::value_to_string;
+use super::session::{PRECISIONS, Result, Session, ShellError};
 use super::{backslash, editor, words};
 
 /// Runs one input line, which is either a shell command or InfluxQL.
 pub fn run(session: &mut Session, line: &str) -> Result {
     let lower = line.trim().to_lowercase();
     let Some(first) = lower.split_whitespace().next() else {
-        return Err(Stop::Statement("empty input".to_owned()));
+        return Err(ShellError::Statement("empty input".to_owned()));
     };
     if first.starts_with('\\') {
         return backslash::run(session, line.trim());
     }
     match first.trim_end_matches(';') {
-        "exit" | "quit" => Err(Stop::Quit),
-        "gopher" => session.say(GOPHER),
+        "exit" | "quit" => Err(ShellError::Quit),
+        "gopher" => session.print_line(GOPHER),
         "connect" => session.connect(lower.replacen("connect", "", 1).trim()),
         "auth" => auth(session, line),
-        "help" => session.say(words::help().trim_end()),
-        "history" => session.history.iter().try_for_each(|line| session.say(line)),
+        "help" => session.print_line(words::help().trim_end()),
+        "history" => session.history.iter().try_for_each(|line| session.print_line(line)),
         "format" => set_format(session, &argument(&lower, "format")),
         "precision" => set_precision(session, &argument(&lower, "precision")),
         "consistency" => set_consistency(session, &argument(&lower, "consistency")),
-        "settings" => settings(session),
+        "settings" => print_settings(session),
         "chunked" => {
             session.settings.chunked = !session.settings.chunked;
             let state = if session.settings.chunked { "enabled" } else { "disabled" };
-            session.say(&format!("chunked responses {state}"))
+            session.print_line(&format!("chunked responses {state}"))
         }
         "chunk" => set_chunk_size(session, &lower),
         "pretty" => {
             session.settings.pretty = !session.settings.pretty;
             let state = if session.settings.pretty { "enabled" } else { "disabled" };
-            session.say(&format!("Pretty print {state}"))
+            session.print_line(&format!("Pretty print {state}"))
         }
         "use" => use_database(session, line),
-        "node" => node(session, line),
+        "node" => set_node(session, line),
         "insert" => write(session, line),
         "clear" => clear(session, line),
         _ => {
@@ -55,20 +55,20 @@ pub fn run(session: &mut Session, line: &str) -> Result {
 }
 
 /// Extracts the argument of a command the way `influx` does.
-fn argument(lower: &str, word: &str) -> String {
-    lower.replace(word, "").trim().trim_end_matches(';').trim().to_owned()
+fn argument(lower: &str, command: &str) -> String {
+    lower.replace(command, "").trim().trim_end_matches(';').trim().to_owned()
 }
 
 pub fn set_format(session: &mut Session, name: &str) -> Result {
     match Format::from_name(name) {
         Some(format) => {
             session.settings.format = format;
-            session.settings.format_before = None;
+            session.settings.previous_format = None;
             Ok(())
         }
         None => {
             let known = FORMATS.map(|(name, _)| name).join(", ");
-            session.say(&format!("Unknown format {name:?}. Please use one of {known}."))
+            session.print_line(&format!("Unknown format {name:?}. Please use one of {known}."))
         }
     }
 }
@@ -76,7 +76,7 @@ pub fn set_format(session: &mut Session, name: &str) -> Result {
 pub fn set_precision(session: &mut Session, name: &str) -> Result {
     if !PRECISIONS.contains(&name) {
         return session
-            .say(&format!("Unknown precision {name:?}. Please use rfc3339, h, m, s, ms, u or ns."));
+            .print_line(&format!("Unknown precision {name:?}. Please use rfc3339, h, m, s, ms, u or ns."));
     }
     session.settings.precision = if name == "rfc3339" { String::new() } else { name.to_owned() };
     Ok(())
@@ -84,8 +84,9 @@ pub fn set_precision(session: &mut Session, name: &str) -> Result {
 
 fn set_consistency(session: &mut Session, name: &str) -> Result {
     if !["any", "one", "quorum", "all"].contains(&name) {
-        return session
-            .say(&format!("Unknown consistency level {name:?}. Please use any, one, quorum, or all."));
+        return session.print_line(&format!(
+            "Unknown consistency level {name:?}. Please use any, one, quorum, or all."
+        ));
     }
     session.settings.consistency = name.to_owned();
     Ok(())
@@ -98,9 +99,9 @@ fn set_chunk_size(session: &mut Session, lower: &str) -> Result {
     match size.parse::<i64>() {
         Ok(size) => {
             session.settings.chunk_size = size.max(0) as u64;
-            session.say(&format!("chunk size set to {}", session.settings.chunk_size))
+            session.print_line(&format!("chunk size set to {}", session.settings.chunk_size))
         }
-        Err(_) => session.say(&format!("unable to parse chunk size from {size:?}")),
+        Err(_) => session.print_line(&format!("unable to parse chunk size from {size:?}")),
     }
 }
 
@@ -108,10 +109,10 @@ fn auth(session: &mut Session, line: &str) -> Result {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (username, password) = match words.as_slice() {
         [_, username, password] => ((*username).to_owned(), (*password).to_owned()),
-        _ if !session.is_interactive => return session.refuse("auth needs a username and a password"),
+        _ if !session.is_interactive => return session.fail("auth needs a username and a password"),
         _ => {
-            let Some(username) = editor::ask("username: ")? else { return Ok(()) };
-            let Some(password) = editor::ask_secret("password: ")? else { return Ok(()) };
+            let Some(username) = editor::read_line("username: ")? else { return Ok(()) };
+            let Some(password) = editor::read_password("password: ")? else { return Ok(()) };
             (username.trim().to_owned(), password)
         }
     };
@@ -123,20 +124,20 @@ fn auth(session: &mut Session, line: &str) -> Result {
 pub fn use_database(session: &mut Session, line: &str) -> Result {
     let trimmed = line.trim().trim_end_matches(';');
     let Some((_, names)) = trimmed.split_once(' ') else {
-        return session.say(&format!("Could not parse database name from {line:?}."));
+        return session.print_line(&format!("Could not parse database name from {line:?}."));
     };
     let Some((database, policy)) = database_and_policy(names) else {
-        return session.say(&format!("Unable to parse database or retention policy from {names}"));
+        return session.print_line(&format!("Unable to parse database or retention policy from {names}"));
     };
     let hint = format!(
         "ERR: Database {database} doesn't exist. Run SHOW DATABASES for a list of existing databases."
     );
     if !exists(session, "SHOW DATABASES", &database, &hint)? {
-        return session.say("DB does not exist!");
+        return session.print_line("DB does not exist!");
     }
     session.settings.database.clone_from(&database);
     session.catalog.set_database(&database);
-    session.say(&format!("Using database {database}"))?;
+    session.print_line(&format!("Using database {database}"))?;
     if policy.is_empty() {
         return Ok(());
     }
@@ -147,7 +148,7 @@ pub fn use_database(session: &mut Session, line: &str) -> Result {
     );
     if exists(session, &statement, &policy, &hint)? {
         session.settings.retention_policy.clone_from(&policy);
-        session.say(&format!("Using retention policy {policy}"))?;
+        session.print_line(&format!("Using retention policy {policy}"))?;
     }
     Ok(())
 }
@@ -156,28 +157,29 @@ pub fn use_database(session: &mut Session, line: &str) -> Result {
 /// If the server rejects the statement and a username is set, assumes that the name exists, because the user
 /// may not have the privilege to list names.
 fn exists(session: &Session, statement: &str, name: &str, hint: &str) -> Result<bool> {
-    let ask = Ask { text: statement.to_owned(), ..Ask::default() };
-    let answer = match session.connection.query_whole(&ask) {
-        Ok(answer) => answer,
+    let request = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
+    let response = match session.connection.query_buffered(&request) {
+        Ok(response) => response,
         Err(failure) => {
-            session.say(&format!("ERR: {failure}"))?;
+            session.print_line(&format!("ERR: {failure}"))?;
             return Ok(false);
         }
     };
-    if let Some(error) = answer.first_error() {
-        let is_named = !session.connection.target().username.is_empty();
-        session.say(&format!("{}: {error}", if is_named { "WARN" } else { "ERR" }))?;
-        return Ok(is_named);
+    if let Some(error) = response.first_error() {
+        let has_username = !session.connection.target().username.is_empty();
+        session.print_line(&format!("{}: {error}", if has_username { "WARN" } else { "ERR" }))?;
+        return Ok(has_username);
     }
-    let mut rows = answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-    let found = rows.any(|row| row.first().map(plain).as_deref() == Some(name));
+    let mut rows =
+        response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
+    let found = rows.any(|row| row.first().map(value_to_string).as_deref() == Some(name));
     if !found {
-        session.say(hint)?;
+        session.print_line(hint)?;
     }
     Ok(found)
 }
 
-fn node(session: &mut Session, line: &str) -> Result {
+fn set_node(session: &mut Session, line: &str) -> Result {
     let trimmed = line.trim().trim_end_matches(';');
     let words: Vec<&str> = trimmed.split(' ').collect();
     match words.as_slice() {
@@ -185,11 +187,15 @@ fn node(session: &mut Session, line: &str) -> Result {
         [_, id] => match id.parse() {
             Ok(id) => session.settings.node = id,
             Err(_) => {
-                return session
-                    .say(&format!("Unable to parse node id from {id}. Must be an integer or 'clear'."));
+                return session.print_line(&format!(
+                    "Unable to parse node id from {id}. Must be an integer or 'clear'."
+                ));
             }
         },
-        _ => return session.say("Improper number of arguments for 'node' command, requires exactly one."),
+        _ => {
+            return session
+                .print_line("Improper number of arguments for 'node' command, requires exactly one.");
+        }
     }
     Ok(())
 }
@@ -197,65 +203,66 @@ fn node(session: &mut Session, line: &str) -> Result {
 fn write(session: &mut Session, line: &str) -> Result {
     let insert = match insert(line) {
         Ok(insert) => insert,
-        Err(error) => return session.say(&format!("ERR: {error}")),
+        Err(error) => return session.print_line(&format!("ERR: {error}")),
     };
     let settings = &session.settings;
-    let to = WriteTo {
+    let target = WriteTarget {
         database: insert.database.unwrap_or_else(|| settings.database.clone()),
         retention_policy: insert.retention_policy.unwrap_or_else(|| settings.retention_policy.clone()),
         precision: settings.precision.clone(),
         consistency: settings.consistency.clone(),
     };
     session.interrupt.clear();
-    if let Err(failure) = session.connection.write(&to, insert.line.as_bytes()) {
+    if let Err(failure) = session.connection.write(&target, insert.line.as_bytes()) {
         match &failure {
             // Scripts get the raw response body, as with `influx`. Interactive users get the message.
-            Failure::Refused { body, .. } if !session.is_interactive => {
-                session.say(&format!("ERR: {body}"))?
+            RequestError::Rejected { body, .. } if !session.is_interactive => {
+                session.print_line(&format!("ERR: {body}"))?
             }
-            failure => session.say(&format!("ERR: {failure}"))?,
+            failure => session.print_line(&format!("ERR: {failure}"))?,
         }
         if session.settings.database.is_empty() {
-            session.say("Note: error may be due to not setting a database or retention policy.")?;
-            session.say("Please set a database with the command \"use <database>\" or")?;
-            session.say("INSERT INTO <database>.<retention-policy> <point>")?;
+            session.print_line("Note: error may be due to not setting a database or retention policy.")?;
+            session.print_line("Please set a database with the command \"use <database>\" or")?;
+            session.print_line("INSERT INTO <database>.<retention-policy> <point>")?;
         }
     }
-    session.catalog.forget();
+    session.catalog.invalidate();
     Ok(())
 }
 
 fn clear(session: &mut Session, line: &str) -> Result {
     let trimmed = line.trim().trim_end_matches(';');
-    let what = trimmed.split_once(' ').map(|(_, what)| what.trim().to_lowercase()).unwrap_or_default();
-    match what.as_str() {
+    let setting =
+        trimmed.split_once(' ').map(|(_, setting)| setting.trim().to_lowercase()).unwrap_or_default();
+    match setting.as_str() {
         "database" | "db" => {
             session.settings.database.clear();
             session.catalog.set_database("");
-            session.say("database context cleared")
+            session.print_line("database context cleared")
         }
         "retention policy" | "rp" => {
             session.settings.retention_policy.clear();
-            session.say("retention policy context cleared")
+            session.print_line("retention policy context cleared")
         }
         _ => {
-            if !what.is_empty() {
-                session.say(&format!("invalid command {what:?}."))?;
+            if !setting.is_empty() {
+                session.print_line(&format!("invalid command {setting:?}."))?;
             }
-            session.say(CLEAR_HELP)
+            session.print_line(CLEAR_HELP)
         }
     }
 }
 
-fn settings(session: &Session) -> Result {
+fn print_settings(session: &Session) -> Result {
     let target = session.connection.target();
     let settings = &session.settings;
-    let place = match &target.unix {
+    let endpoint = match &target.unix {
         Some(path) => path.display().to_string(),
         None => target.address.url(),
     };
     let text = format!(
-        "Setting\tValue\n--------\t--------\nURL\t{place}\nUsername\t{}\nDatabase\t{}\n\
+        "Setting\tValue\n--------\t--------\nURL\t{endpoint}\nUsername\t{}\nDatabase\t{}\n\
          RetentionPolicy\t{}\nPretty\t{}\n\
          Format\t{}\nWrite Consistency\t{}\nChunked\t{}\nChunk Size\t{}\n\n",
         target.username,

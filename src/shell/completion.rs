@@ -5,9 +5,9 @@ use std::ops::Range;
 use tidemark_influxql::quote_ident;
 use tidemark_influxql::spans::{SpanKind, keywords, spans};
 
-use super::catalog::{Catalog, List, quoted_value};
+use super::catalog::{Catalog, NameList, quoted_value};
 use super::format::FORMATS;
-use super::words::{BACKSLASH, WORDS};
+use super::words::{BACKSLASH_COMMANDS, COMMANDS};
 
 /// Maximum number of candidates to offer. The user can type more characters to narrow the list.
 const CANDIDATES_MAX: usize = 200;
@@ -134,13 +134,13 @@ pub struct Completion {
 }
 
 /// A token other than whitespace or a comment.
-struct Piece {
+struct Token {
     text: String,
     kind: SpanKind,
     range: Range<usize>,
 }
 
-impl Piece {
+impl Token {
     fn is(&self, word: &str) -> bool {
         self.text.eq_ignore_ascii_case(word)
     }
@@ -164,31 +164,31 @@ impl Piece {
 /// Completes the line at the cursor.
 pub fn complete(line: &str, cursor: usize, catalog: &Catalog) -> Completion {
     let before = &line[..cursor];
-    if before.trim_start().starts_with('\\') || is_word_line(before) {
-        return complete_word(before, catalog);
+    if before.trim_start().starts_with('\\') || is_in_command_arguments(before) {
+        return complete_command(before, catalog);
     }
     let start = statement_start(before);
-    let whole = pieces(&line[start..], start);
-    let mut known: Vec<Piece> = pieces(&line[start..cursor], start);
-    let range = match known.last() {
+    let tokens = tokenize(&line[start..], start);
+    let mut preceding: Vec<Token> = tokenize(&line[start..cursor], start);
+    let range = match preceding.last() {
         Some(last) if last.range.end == cursor && is_unfinished(last) => {
             let range = last.range.clone();
-            known.pop();
+            preceding.pop();
             range
         }
         _ => cursor..cursor,
     };
-    let place = Place { known: &known, whole: &whole, catalog };
+    let context = CursorContext { preceding: &preceding, tokens: &tokens, catalog };
     let prefix = &line[range.clone()];
-    Completion { candidates: matching(prefix, place.candidates()), range }
+    Completion { candidates: matching(prefix, context.candidates()), range }
 }
 
 /// Returns whether typing more characters could extend the token.
-fn is_unfinished(piece: &Piece) -> bool {
-    match piece.kind {
+fn is_unfinished(token: &Token) -> bool {
+    match token.kind {
         SpanKind::Name | SpanKind::Keyword => true,
         // An unterminated quote.
-        SpanKind::Bad => piece.text.starts_with(['\'', '"']),
+        SpanKind::Bad => token.text.starts_with(['\'', '"']),
         _ => false,
     }
 }
@@ -197,11 +197,11 @@ fn statement_start(before: &str) -> usize {
     spans(before).iter().rfind(|span| span.kind == SpanKind::Semicolon).map_or(0, |span| span.range.end)
 }
 
-fn pieces(text: &str, offset: usize) -> Vec<Piece> {
+fn tokenize(text: &str, offset: usize) -> Vec<Token> {
     spans(text)
         .into_iter()
         .filter(|span| !matches!(span.kind, SpanKind::Space | SpanKind::Comment))
-        .map(|span| Piece {
+        .map(|span| Token {
             text: text[span.range.clone()].to_owned(),
             kind: span.kind,
             range: span.range.start + offset..span.range.end + offset,
@@ -210,7 +210,7 @@ fn pieces(text: &str, offset: usize) -> Vec<Piece> {
 }
 
 /// Returns whether the cursor is in the arguments of a shell command that supports completion.
-fn is_word_line(before: &str) -> bool {
+fn is_in_command_arguments(before: &str) -> bool {
     let first = before.split_whitespace().next().unwrap_or_default().to_lowercase();
     let has_arguments = before.trim_start().contains(char::is_whitespace);
     has_arguments
@@ -220,33 +220,34 @@ fn is_word_line(before: &str) -> bool {
         )
 }
 
-fn complete_word(before: &str, catalog: &Catalog) -> Completion {
-    let is_end = |char: char| char.is_whitespace() || char == '.' || char == ',';
-    let last_end = before.char_indices().rfind(|&(_, char)| is_end(char));
-    let start = last_end.map_or(0, |(at, char)| at + char.len_utf8());
+fn complete_command(before: &str, catalog: &Catalog) -> Completion {
+    let is_separator = |char: char| char.is_whitespace() || char == '.' || char == ',';
+    let last_separator = before.char_indices().rfind(|&(_, char)| is_separator(char));
+    let start = last_separator.map_or(0, |(at, char)| at + char.len_utf8());
     let (head, prefix) = before.split_at(start);
     let words: Vec<&str> = head.split_whitespace().collect();
     let database = catalog.database();
-    let named =
+    let fixed_candidates =
         |names: &[&str], kind: &str| names.iter().map(|name| candidate(*name, kind)).collect::<Vec<_>>();
-    let measurements = || names(catalog, List::Measurements { database: database.clone() }, "measurement");
+    let measurements =
+        || names(catalog, NameList::Measurements { database: database.clone() }, "measurement");
     let candidates = match words.first().map(|word| word.to_lowercase()).as_deref() {
-        None => BACKSLASH.iter().map(|word| candidate(word.name, word.help)).collect(),
+        None => BACKSLASH_COMMANDS.iter().map(|word| candidate(word.name, word.help)).collect(),
         Some("use" | "\\c") => match head.trim_end().strip_suffix('.') {
             Some(head) => {
                 let database =
                     head.split_whitespace().last().unwrap_or_default().trim_matches('"').to_owned();
-                names(catalog, List::Policies { database }, "retention policy")
+                names(catalog, NameList::Policies { database }, "retention policy")
             }
-            None => names(catalog, List::Databases, "database"),
+            None => names(catalog, NameList::Databases, "database"),
         },
-        Some("format" | "\\f") => named(&FORMATS.map(|(name, _)| name), "format"),
-        Some("precision") => named(&PRECISIONS, "precision"),
-        Some("consistency") => named(&CONSISTENCIES, "level"),
-        Some("clear") => named(&["database", "retention policy"], "setting"),
-        Some("chunk") => named(&["size"], ""),
+        Some("format" | "\\f") => fixed_candidates(&FORMATS.map(|(name, _)| name), "format"),
+        Some("precision") => fixed_candidates(&PRECISIONS, "precision"),
+        Some("consistency") => fixed_candidates(&CONSISTENCIES, "level"),
+        Some("clear") => fixed_candidates(&["database", "retention policy"], "setting"),
+        Some("chunk") => fixed_candidates(&["size"], ""),
         Some("\\d" | "\\dt") => measurements(),
-        Some("\\drp") => names(catalog, List::Databases, "database"),
+        Some("\\drp") => names(catalog, NameList::Databases, "database"),
         Some("\\chart" | "\\watch") => {
             // Skip the command and the optional interval, then complete the rest as a query.
             let rest =
@@ -264,7 +265,7 @@ fn complete_word(before: &str, catalog: &Catalog) -> Completion {
         Some("insert") if words.len() == 1 && !head.contains(',') => measurements(),
         Some("insert") if words.len() == 2 && words[1].contains(',') && head.ends_with(',') => {
             let measurement = words[1].split(',').next().unwrap_or_default().to_owned();
-            names(catalog, List::Tags { database, measurement }, "tag")
+            names(catalog, NameList::Tags { database, measurement }, "tag")
         }
         Some(_) => Vec::new(),
     };
@@ -272,47 +273,47 @@ fn complete_word(before: &str, catalog: &Catalog) -> Completion {
 }
 
 /// The statement that contains the cursor.
-struct Place<'a> {
+struct CursorContext<'a> {
     /// The tokens before the cursor, excluding the one being completed.
-    known: &'a [Piece],
+    preceding: &'a [Token],
     /// All tokens, both before and after the cursor.
-    whole: &'a [Piece],
+    tokens: &'a [Token],
     catalog: &'a Catalog,
 }
 
-impl Place<'_> {
+impl CursorContext<'_> {
     fn candidates(&self) -> Vec<Candidate> {
-        let Some(first) = self.known.first() else {
-            let mut all = keywords_of(&STATEMENTS);
-            all.extend(WORDS.iter().map(|word| candidate(word.name, word.help)));
+        let Some(first) = self.preceding.first() else {
+            let mut all = keyword_candidates(&STATEMENTS);
+            all.extend(COMMANDS.iter().map(|word| candidate(word.name, word.help)));
             return all;
         };
-        let last = &self.known[self.known.len() - 1];
+        let last = &self.preceding[self.preceding.len() - 1];
         if last.is("ON") {
-            return names(self.catalog, List::Databases, "database");
+            return names(self.catalog, NameList::Databases, "database");
         }
         if last.is(".") && self.is_in_source() {
             return self.after_dot();
         }
-        if self.known.len() == 1 {
+        if self.preceding.len() == 1 {
             match first.text.to_ascii_uppercase().as_str() {
-                "SHOW" => return keywords_of(&AFTER_SHOW),
-                "CREATE" => return keywords_of(&AFTER_CREATE),
-                "DROP" => return keywords_of(&AFTER_DROP),
-                "EXPLAIN" => return keywords_of(&["ANALYZE", "SELECT"]),
-                "ALTER" => return keywords_of(&["RETENTION POLICY"]),
-                "DELETE" => return keywords_of(&["FROM", "WHERE"]),
-                "KILL" => return keywords_of(&["QUERY"]),
+                "SHOW" => return keyword_candidates(&AFTER_SHOW),
+                "CREATE" => return keyword_candidates(&AFTER_CREATE),
+                "DROP" => return keyword_candidates(&AFTER_DROP),
+                "EXPLAIN" => return keyword_candidates(&["ANALYZE", "SELECT"]),
+                "ALTER" => return keyword_candidates(&["RETENTION POLICY"]),
+                "DELETE" => return keyword_candidates(&["FROM", "WHERE"]),
+                "KILL" => return keyword_candidates(&["QUERY"]),
                 _ => {}
             }
         }
-        if self.known.len() == 2 && first.is("DROP") && last.is("MEASUREMENT") {
-            return names(self.catalog, List::Measurements { database: self.database() }, "measurement");
+        if self.preceding.len() == 2 && first.is("DROP") && last.is("MEASUREMENT") {
+            return names(self.catalog, NameList::Measurements { database: self.database() }, "measurement");
         }
-        if self.known.len() == 2 && first.is("DROP") && last.is("DATABASE") {
-            return names(self.catalog, List::Databases, "database");
+        if self.preceding.len() == 2 && first.is("DROP") && last.is("DATABASE") {
+            return names(self.catalog, NameList::Databases, "database");
         }
-        if self.is_source_wanted(last) {
+        if self.expects_source(last) {
             return self.sources();
         }
         if let Some(values) = self.tag_values(last) {
@@ -323,16 +324,17 @@ impl Place<'_> {
             "WHERE" => self.condition(last),
             "BY" => self.group_by(last),
             "KEY" => self.tags(),
-            "FROM" => keywords_of(&AFTER_SOURCE),
+            "FROM" => keyword_candidates(&AFTER_SOURCE),
             _ => keywords().map(|word| candidate(word, "keyword")).collect(),
         }
     }
 
     /// Returns the keyword of the clause that contains the cursor.
     fn clause(&self) -> String {
-        let begins =
+        let clause_keywords =
             ["SELECT", "FROM", "INTO", "WHERE", "BY", "KEY", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "ORDER"];
-        let found = self.known.iter().rev().find_map(|piece| begins.iter().find(|word| piece.is(word)));
+        let found =
+            self.preceding.iter().rev().find_map(|token| clause_keywords.iter().find(|word| token.is(word)));
         found.map(|word| (*word).to_owned()).unwrap_or_default()
     }
 
@@ -340,39 +342,44 @@ impl Place<'_> {
         matches!(self.clause().as_str(), "FROM" | "INTO" | "MEASUREMENT")
     }
 
-    fn is_source_wanted(&self, last: &Piece) -> bool {
+    fn expects_source(&self, last: &Token) -> bool {
         last.is("FROM") || last.is("INTO") || (last.is(",") && self.clause() == "FROM")
     }
 
     fn sources(&self) -> Vec<Candidate> {
-        let mut all = names(self.catalog, List::Measurements { database: self.database() }, "measurement");
-        all.extend(names(self.catalog, List::Databases, "database"));
+        let mut all =
+            names(self.catalog, NameList::Measurements { database: self.database() }, "measurement");
+        all.extend(names(self.catalog, NameList::Databases, "database"));
         all
     }
 
     /// Offers retention policies after `db.`, and measurements after `db.rp.` or `rp.`.
     fn after_dot(&self) -> Vec<Candidate> {
-        let parts: Vec<&Piece> = self
-            .known
+        let parts: Vec<&Token> = self
+            .preceding
             .iter()
             .rev()
-            .take_while(|piece| piece.is(".") || piece.is_name())
-            .filter(|piece| piece.is_name())
+            .take_while(|token| token.is(".") || token.is_name())
+            .filter(|token| token.is_name())
             .collect();
         match parts.as_slice() {
-            [one] => {
-                let one = one.name();
+            [qualifier] => {
+                let qualifier = qualifier.name();
                 let is_database =
-                    self.catalog.names(List::Databases).iter().any(|database| database.text == one);
+                    self.catalog.names(NameList::Databases).iter().any(|database| database.text == qualifier);
                 match is_database {
-                    true => names(self.catalog, List::Policies { database: one }, "retention policy"),
-                    false => {
-                        names(self.catalog, List::Measurements { database: self.database() }, "measurement")
+                    true => {
+                        names(self.catalog, NameList::Policies { database: qualifier }, "retention policy")
                     }
+                    false => names(
+                        self.catalog,
+                        NameList::Measurements { database: self.database() },
+                        "measurement",
+                    ),
                 }
             }
             [_, database, ..] => {
-                names(self.catalog, List::Measurements { database: database.name() }, "measurement")
+                names(self.catalog, NameList::Measurements { database: database.name() }, "measurement")
             }
             [] => Vec::new(),
         }
@@ -380,34 +387,38 @@ impl Place<'_> {
 
     /// Returns the database of the `ON` clause, or else of the first source, or else of the session.
     fn database(&self) -> String {
-        let named = self.whole.windows(2).find(|pair| pair[0].is("ON") && pair[1].is_name());
-        named.map_or_else(|| self.source().0, |pair| pair[1].name())
+        let on_clause = self.tokens.windows(2).find(|pair| pair[0].is("ON") && pair[1].is_name());
+        on_clause.map_or_else(|| self.source().0, |pair| pair[1].name())
     }
 
     /// Returns the database and measurement of the first source. The measurement is empty if the statement
     /// has no source yet.
     fn source(&self) -> (String, String) {
         let after =
-            self.whole.iter().position(|piece| piece.is("FROM")).map_or(self.whole.len(), |at| at + 1);
-        let path: Vec<&Piece> =
-            self.whole[after..].iter().take_while(|piece| piece.is_name() || piece.is(".")).collect();
+            self.tokens.iter().position(|token| token.is("FROM")).map_or(self.tokens.len(), |at| at + 1);
+        let path: Vec<&Token> =
+            self.tokens[after..].iter().take_while(|token| token.is_name() || token.is(".")).collect();
         // Two names without a dot between them end the source.
         let mut segments: Vec<String> = Vec::new();
         let mut was_name = false;
-        for piece in path {
-            if piece.is_name() && was_name {
+        for token in path {
+            if token.is_name() && was_name {
                 break;
             }
-            was_name = piece.is_name();
+            was_name = token.is_name();
             if was_name {
-                segments.push(piece.name());
+                segments.push(token.name());
             }
         }
         let measurement = segments.last().cloned().unwrap_or_default();
-        let is_named = segments.len() == 3
+        let has_database = segments.len() == 3
             || (segments.len() == 2
-                && self.catalog.names(List::Databases).iter().any(|database| database.text == segments[0]));
-        match is_named {
+                && self
+                    .catalog
+                    .names(NameList::Databases)
+                    .iter()
+                    .any(|database| database.text == segments[0]));
+        match has_database {
             true => (segments.swap_remove(0), measurement),
             false => (self.catalog.database(), measurement),
         }
@@ -415,12 +426,12 @@ impl Place<'_> {
 
     fn tags(&self) -> Vec<Candidate> {
         let measurement = self.source().1;
-        names(self.catalog, List::Tags { database: self.database(), measurement }, "tag")
+        names(self.catalog, NameList::Tags { database: self.database(), measurement }, "tag")
     }
 
     fn fields(&self) -> Vec<Candidate> {
         let measurement = self.source().1;
-        let fields = self.catalog.names(List::Fields { database: self.database(), measurement });
+        let fields = self.catalog.names(NameList::Fields { database: self.database(), measurement });
         fields
             .iter()
             .map(|name| candidate(quote_ident(&name.text), &format!("{} field", name.field_type)))
@@ -433,49 +444,50 @@ impl Place<'_> {
         if with_functions {
             all.extend(functions(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
         }
-        all.extend(keywords_of(&["FROM", "AS", "INTO", "DISTINCT"]));
+        all.extend(keyword_candidates(&["FROM", "AS", "INTO", "DISTINCT"]));
         all
     }
 
-    fn condition(&self, last: &Piece) -> Vec<Candidate> {
-        let is_begin = ["WHERE", "AND", "OR", "("].iter().any(|word| last.is(word));
+    fn condition(&self, last: &Token) -> Vec<Candidate> {
+        let starts_operand = ["WHERE", "AND", "OR", "("].iter().any(|word| last.is(word));
         let is_comparison = last.kind == SpanKind::Operator && !last.is(")");
-        if is_begin || is_comparison {
+        if starts_operand || is_comparison {
             let mut all = vec![candidate("time", "timestamp")];
             all.extend(self.tags());
             all.extend(self.fields());
             all.push(candidate("now()", "time"));
             return all;
         }
-        keywords_of(&["AND", "OR", "GROUP BY", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"])
+        keyword_candidates(&["AND", "OR", "GROUP BY", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"])
     }
 
-    fn group_by(&self, last: &Piece) -> Vec<Candidate> {
+    fn group_by(&self, last: &Token) -> Vec<Candidate> {
         if last.is("BY") || last.is(",") {
             let mut all = vec![candidate("time(", "windows"), candidate("*", "all tags")];
             all.extend(self.tags());
             return all;
         }
         let mut all = functions(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
-        all.extend(keywords_of(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
+        all.extend(keyword_candidates(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
         all
     }
 
     /// Offers tag values if the cursor follows `tag =` in a `WHERE` clause.
-    fn tag_values(&self, last: &Piece) -> Option<Vec<Candidate>> {
+    fn tag_values(&self, last: &Token) -> Option<Vec<Candidate>> {
         let is_comparison = ["=", "!=", "<>"].iter().any(|operator| last.is(operator));
-        let name = self.known.len().checked_sub(2).map(|at| &self.known[at])?;
+        let name = self.preceding.len().checked_sub(2).map(|at| &self.preceding[at])?;
         if !is_comparison || !(name.is_name() || name.kind == SpanKind::Keyword) || self.clause() != "WHERE" {
             return None;
         }
         let (database, measurement) = (self.database(), self.source().1);
         let tag = name.name();
-        let tags =
-            self.catalog.names(List::Tags { database: database.clone(), measurement: measurement.clone() });
+        let tags = self
+            .catalog
+            .names(NameList::Tags { database: database.clone(), measurement: measurement.clone() });
         if !tags.iter().any(|known| known.text == tag) {
             return None;
         }
-        let values = self.catalog.names(List::TagValues { database, measurement, tag });
+        let values = self.catalog.names(NameList::TagValues { database, measurement, tag });
         Some(values.iter().map(|name| candidate(quoted_value(&name.text), "value")).collect())
     }
 }
@@ -484,21 +496,21 @@ fn candidate(text: impl Into<String>, kind: &str) -> Candidate {
     Candidate { text: text.into(), kind: kind.to_owned() }
 }
 
-fn names(catalog: &Catalog, list: List, kind: &str) -> Vec<Candidate> {
+fn names(catalog: &Catalog, list: NameList, kind: &str) -> Vec<Candidate> {
     catalog.names(list).iter().map(|name| candidate(quote_ident(&name.text), kind)).collect()
 }
 
-fn keywords_of(words: &[&str]) -> Vec<Candidate> {
+fn keyword_candidates(words: &[&str]) -> Vec<Candidate> {
     words.iter().map(|word| candidate(*word, "keyword")).collect()
 }
 
-fn functions(wanted: impl Fn(&str) -> bool) -> Vec<Candidate> {
-    let takes_none = ["null", "none", "previous", "linear"];
+fn functions(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
+    let fill_options = ["null", "none", "previous", "linear"];
     FUNCTIONS
         .iter()
-        .filter(|(_, kind)| wanted(kind))
+        .filter(|(_, kind)| include(kind))
         .map(|(name, kind)| {
-            candidate(if takes_none.contains(name) { (*name).to_owned() } else { format!("{name}(") }, kind)
+            candidate(if fill_options.contains(name) { (*name).to_owned() } else { format!("{name}(") }, kind)
         })
         .collect()
 }
@@ -506,25 +518,25 @@ fn functions(wanted: impl Fn(&str) -> bool) -> Vec<Candidate> {
 /// Returns the candidates that start with `prefix`, followed by the non-keywords that contain it. Keywords
 /// are lowercased if the prefix starts with a lowercase letter.
 fn matching(prefix: &str, all: Vec<Candidate>) -> Vec<Candidate> {
-    let wanted = prefix.trim_start_matches(['"', '\'']).to_lowercase();
-    let is_lower = prefix.starts_with(|first: char| first.is_lowercase());
-    let (mut first, mut second) = (Vec::new(), Vec::new());
+    let needle = prefix.trim_start_matches(['"', '\'']).to_lowercase();
+    let is_lower = prefix.starts_with(|matches: char| matches.is_lowercase());
+    let (mut matches, mut substring_matches) = (Vec::new(), Vec::new());
     for mut candidate in all {
         let text = candidate.text.trim_start_matches(['"', '\'']).to_lowercase();
         if is_lower && candidate.kind == "keyword" {
             candidate.text = candidate.text.to_lowercase();
         }
-        if text.starts_with(&wanted) {
-            first.push(candidate);
-        } else if !wanted.is_empty() && text.contains(&wanted) && candidate.kind != "keyword" {
-            second.push(candidate);
+        if text.starts_with(&needle) {
+            matches.push(candidate);
+        } else if !needle.is_empty() && text.contains(&needle) && candidate.kind != "keyword" {
+            substring_matches.push(candidate);
         }
     }
-    first.extend(second);
+    matches.extend(substring_matches);
     let mut seen = std::collections::HashSet::new();
-    first.retain(|candidate| seen.insert(candidate.text.clone()));
-    first.truncate(CANDIDATES_MAX);
-    first
+    matches.retain(|candidate| seen.insert(candidate.text.clone()));
+    matches.truncate(CANDIDATES_MAX);
+    matches
 }
 
 #[cfg(test)]
@@ -535,16 +547,20 @@ mod tests {
         let catalog = Catalog::new();
         catalog.set_database("d");
         let (database, cpu) = (|| "d".to_owned(), || "cpu".to_owned());
-        catalog.know(List::Databases, &[("d", ""), ("other", "")]);
-        catalog.know(List::Policies { database: "other".into() }, &[("autogen", ""), ("short", "")]);
-        catalog
-            .know(List::Measurements { database: database() }, &[("cpu", ""), ("disk io", ""), ("from", "")]);
-        catalog.know(List::Measurements { database: "other".into() }, &[("far", "")]);
-        catalog
-            .know(List::Tags { database: database(), measurement: cpu() }, &[("host", ""), ("region", "")]);
-        catalog.know(List::Fields { database: database(), measurement: cpu() }, &[("usage", "float")]);
-        let values = List::TagValues { database: database(), measurement: cpu(), tag: "host".into() };
-        catalog.know(values, &[("it's", ""), ("web1", "")]);
+        catalog.insert(NameList::Databases, &[("d", ""), ("other", "")]);
+        catalog.insert(NameList::Policies { database: "other".into() }, &[("autogen", ""), ("short", "")]);
+        catalog.insert(
+            NameList::Measurements { database: database() },
+            &[("cpu", ""), ("disk io", ""), ("from", "")],
+        );
+        catalog.insert(NameList::Measurements { database: "other".into() }, &[("far", "")]);
+        catalog.insert(
+            NameList::Tags { database: database(), measurement: cpu() },
+            &[("host", ""), ("region", "")],
+        );
+        catalog.insert(NameList::Fields { database: database(), measurement: cpu() }, &[("usage", "float")]);
+        let values = NameList::TagValues { database: database(), measurement: cpu(), tag: "host".into() };
+        catalog.insert(values, &[("it's", ""), ("web1", "")]);
         catalog
     }
 
@@ -558,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stand_where_they_are_wanted() {
+    fn schema_names_complete_by_context() {
         check("SELECT * FROM |", &["cpu", "\"disk io\"", "\"from\"", "d", "other"]);
         check("SELECT * FROM d|", &["\"disk io\"", "d"]);
         check("SELECT * FROM other.|", &["autogen", "short"]);
@@ -578,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn keywords_keep_the_case_that_is_typed() {
+    fn keywords_match_the_typed_case() {
         check("sel|", &["select"]);
         check("SH|", &["SHOW"]);
         check("show ta|", &["tag keys", "tag values"]);
@@ -586,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_the_shell_have_arguments_too() {
+    fn shell_commands_and_arguments_complete() {
         check("use |", &["d", "other"]);
         check("use other.|", &["autogen", "short"]);
         check("format v|", &["vertical"]);
@@ -599,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_and_cursor_is_survived() {
+    fn completion_never_panics_at_any_cursor_position() {
         for line in ["SELECT \"a, 'é FROM x.y.z WHERE b=~/c/ ; \\x", "use\u{a0}é\u{3000}", "\\watch\u{a0}1 é"]
         {
             for cursor in (0..=line.len()).filter(|&at| line.is_char_boundary(at)) {

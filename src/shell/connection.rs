@@ -17,8 +17,8 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector, RustlsConnector};
 
 use super::interrupt::Interrupt;
-use super::response::Answer;
-use super::socket::{SocketConnector, Waiting};
+use super::response::QueryResponse;
+use super::socket::{SocketConnector, WaitHooks};
 
 /// Maximum number of bytes to read from an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
@@ -47,7 +47,7 @@ impl Address {
             _ => (ssl, text),
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        refuse_password(rest)?;
+        reject_embedded_password(rest)?;
         let has_port = authority.rfind(':').is_some_and(|colon| !authority[colon..].contains(']'))
             && (authority.starts_with('[') || authority.matches(':').count() == 1);
         let (host, port) = match authority.rsplit_once(':').filter(|_| has_port) {
@@ -78,7 +78,7 @@ impl Address {
 }
 
 /// Fails if an address has the form `user:password@host`, because later errors quote the address.
-pub fn refuse_password(address: &str) -> Result<(), String> {
+pub fn reject_embedded_password(address: &str) -> Result<(), String> {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
     match authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
@@ -99,27 +99,27 @@ pub struct Target {
 
 /// The reason why a request failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum RequestError {
     /// The user pressed Ctrl-C.
     Interrupted,
     /// The server was unreachable, the connection was lost, or the response was malformed.
     Unreachable(String),
     /// The server returned an error status. `body` is the raw response body.
-    Refused { status: u16, message: String, body: String, retry_after: Option<Duration> },
+    Rejected { status: u16, message: String, body: String, retry_after: Option<Duration> },
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Interrupted => f.write_str("aborted by user"),
-            Self::Unreachable(message) | Self::Refused { message, .. } => f.write_str(message),
+            Self::Unreachable(message) | Self::Rejected { message, .. } => f.write_str(message),
         }
     }
 }
 
 /// A query and its request parameters.
 #[derive(Debug, Clone, Default)]
-pub struct Ask {
+pub struct QueryRequest {
     pub text: String,
     pub database: String,
     pub retention_policy: String,
@@ -128,12 +128,12 @@ pub struct Ask {
     pub chunked: bool,
     pub chunk_size: u64,
     pub node: i64,
-    pub limit: Option<Duration>,
+    pub timeout: Option<Duration>,
 }
 
 /// The destination and parameters of a write request.
 #[derive(Debug, Clone, Default)]
-pub struct WriteTo {
+pub struct WriteTarget {
     pub database: String,
     pub retention_policy: String,
     /// Empty means nanoseconds.
@@ -145,11 +145,11 @@ pub struct WriteTo {
 pub struct Connection {
     agent: Agent,
     target: Arc<Target>,
-    pub waiting: Waiting,
+    pub wait_hooks: WaitHooks,
 }
 
 impl Connection {
-    pub fn new(target: Target, waiting: Waiting) -> Self {
+    pub fn new(target: Target, wait_hooks: WaitHooks) -> Self {
         let tls = TlsConfig::builder()
             .provider(TlsProvider::Rustls)
             .root_certs(match target.unsafe_ssl || !target.address.ssl {
@@ -166,10 +166,10 @@ impl Connection {
             .user_agent(concat!("TidemarkShell/", env!("CARGO_PKG_VERSION")))
             .tls_config(tls)
             .build();
-        let connector = SocketConnector { unix: target.unix.clone(), waiting: waiting.clone() }
+        let connector = SocketConnector { unix: target.unix.clone(), wait_hooks: wait_hooks.clone() }
             .chain(RustlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-        Self { agent, target: Arc::new(target), waiting }
+        Self { agent, target: Arc::new(target), wait_hooks }
     }
 
     pub fn target(&self) -> &Target {
@@ -184,56 +184,56 @@ impl Connection {
     }
 
     /// Pings the server and returns its version, if it reports one.
-    pub fn ping(&self) -> Result<Option<String>, Failure> {
+    pub fn ping(&self) -> Result<Option<String>, RequestError> {
         let response = self.send("GET", "ping", &[], None, None)?;
         let version = response.headers().get("x-influxdb-version");
         Ok(version.and_then(|value| value.to_str().ok()).map(str::to_owned))
     }
 
     /// Sends a query and returns an iterator over the response chunks.
-    pub fn query(&self, ask: &Ask) -> Result<Answers, Failure> {
-        let chunk_size = ask.chunk_size.to_string();
-        let node = ask.node.to_string();
-        let mut parameters = vec![("db", ask.database.as_str())];
-        let mut add = |wanted: bool, name, value| {
-            if wanted {
+    pub fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
+        let chunk_size = request.chunk_size.to_string();
+        let node = request.node.to_string();
+        let mut parameters = vec![("db", request.database.as_str())];
+        let mut add = |is_set: bool, name, value| {
+            if is_set {
                 parameters.push((name, value));
             }
         };
-        add(!ask.retention_policy.is_empty(), "rp", ask.retention_policy.as_str());
-        add(!ask.epoch.is_empty(), "epoch", ask.epoch.as_str());
-        add(ask.chunked, "chunked", "true");
-        add(ask.chunked && ask.chunk_size > 0, "chunk_size", &chunk_size);
-        add(ask.node > 0, "node_id", &node);
+        add(!request.retention_policy.is_empty(), "rp", request.retention_policy.as_str());
+        add(!request.epoch.is_empty(), "epoch", request.epoch.as_str());
+        add(request.chunked, "chunked", "true");
+        add(request.chunked && request.chunk_size > 0, "chunk_size", &chunk_size);
+        add(request.node > 0, "node_id", &node);
         // Send the query in the body, because it may exceed the URL length limit.
-        let body = format!("q={}", encoded(&ask.text));
+        let body = format!("q={}", percent_encode(&request.text));
         let response = self.send(
             "POST",
             "query",
             &parameters,
             Some((body.as_bytes(), "application/x-www-form-urlencoded")),
-            ask.limit,
+            request.timeout,
         )?;
-        Ok(Answers::new(response, ask.chunked, self.waiting.interrupt.clone()))
+        Ok(ResponseStream::new(response, request.chunked, self.wait_hooks.interrupt.clone()))
     }
 
     /// Sends a query and buffers the entire response. Use it only for small results.
-    pub fn query_whole(&self, ask: &Ask) -> Result<Answer, Failure> {
-        let mut whole = Answer::default();
-        for answer in self.query(ask)? {
-            let answer = answer?;
-            whole.results.extend(answer.results);
-            whole.error = whole.error.or(answer.error);
+    pub fn query_buffered(&self, request: &QueryRequest) -> Result<QueryResponse, RequestError> {
+        let mut merged = QueryResponse::default();
+        for chunk in self.query(request)? {
+            let chunk = chunk?;
+            merged.results.extend(chunk.results);
+            merged.error = merged.error.or(chunk.error);
         }
-        Ok(whole)
+        Ok(merged)
     }
 
-    pub fn write(&self, to: &WriteTo, lines: &[u8]) -> Result<(), Failure> {
+    pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         let parameters = [
-            ("db", to.database.as_str()),
-            ("rp", to.retention_policy.as_str()),
-            ("precision", to.precision.as_str()),
-            ("consistency", to.consistency.as_str()),
+            ("db", target.database.as_str()),
+            ("rp", target.retention_policy.as_str()),
+            ("precision", target.precision.as_str()),
+            ("consistency", target.consistency.as_str()),
             // Exports contain unsigned integers. InfluxDB ignores this parameter.
             ("unsigned", "true"),
         ];
@@ -248,8 +248,8 @@ impl Connection {
             .get("retry-after")
             .and_then(|value| value.to_str().ok()?.parse().ok())
             .map(Duration::from_secs);
-        let body = text_of(response);
-        Err(Failure::Refused { status, message: error_in(&body), body, retry_after })
+        let body = read_error_body(response);
+        Err(RequestError::Rejected { status, message: error_message(&body), body, retry_after })
     }
 
     /// Sends a binary request and returns the response body. Any status other than 200 is an error.
@@ -259,17 +259,22 @@ impl Connection {
         path: &str,
         parameters: &[(&str, &str)],
         body: Option<&[u8]>,
-    ) -> Result<Vec<u8>, Failure> {
+    ) -> Result<Vec<u8>, RequestError> {
         let body = body.map(|bytes| (bytes, "application/octet-stream"));
         let response = self.send(method, path, parameters, body, None)?;
         let status = response.status().as_u16();
         if status != 200 {
-            let body = text_of(response);
-            return Err(Failure::Refused { status, message: error_in(&body), body, retry_after: None });
+            let body = read_error_body(response);
+            return Err(RequestError::Rejected {
+                status,
+                message: error_message(&body),
+                body,
+                retry_after: None,
+            });
         }
         let mut bytes = Vec::new();
         let read = response.into_body().into_reader().read_to_end(&mut bytes);
-        read.map(|_| bytes).map_err(|error| Failure::Unreachable(error.to_string()))
+        read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
     }
 
     fn send(
@@ -278,8 +283,8 @@ impl Connection {
         path: &str,
         parameters: &[(&str, &str)],
         body: Option<(&[u8], &str)>,
-        limit: Option<Duration>,
-    ) -> Result<Response<ureq::Body>, Failure> {
+        timeout: Option<Duration>,
+    ) -> Result<Response<ureq::Body>, RequestError> {
         let mut url = match &self.target.unix {
             // A Unix socket ignores the host, but the URL still needs a valid one.
             Some(_) => format!("http://127.0.0.1/{path}"),
@@ -287,34 +292,35 @@ impl Connection {
         };
         for (at, (name, value)) in parameters.iter().enumerate() {
             url.push(if at == 0 { '?' } else { '&' });
-            url.push_str(&format!("{name}={}", encoded(value)));
+            url.push_str(&format!("{name}={}", percent_encode(value)));
         }
         let mut request = ureq::http::Request::builder().method(method).uri(url);
         if !self.target.username.is_empty() {
-            let user = format!("{}:{}", self.target.username, self.target.password);
-            request = request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(user)));
+            let credentials = format!("{}:{}", self.target.username, self.target.password);
+            request =
+                request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(credentials)));
         }
         if let Some((_, content_type)) = body {
             request = request.header("Content-Type", content_type);
         }
-        let bad = |error: ureq::http::Error| Failure::Unreachable(error.to_string());
-        let sent = match body {
+        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
+        let result = match body {
             Some((bytes, _)) => {
-                let request = self.agent.configure_request(request.body(bytes).map_err(bad)?);
-                self.agent.run(request.timeout_global(limit).build())
+                let request = self.agent.configure_request(request.body(bytes).map_err(invalid_request)?);
+                self.agent.run(request.timeout_global(timeout).build())
             }
             None => {
-                let request = self.agent.configure_request(request.body(()).map_err(bad)?);
-                self.agent.run(request.timeout_global(limit).build())
+                let request = self.agent.configure_request(request.body(()).map_err(invalid_request)?);
+                self.agent.run(request.timeout_global(timeout).build())
             }
         };
-        sent.map_err(|error| self.failure(&error))
+        result.map_err(|error| self.convert_error(&error))
     }
 
-    fn failure(&self, error: &ureq::Error) -> Failure {
-        match self.waiting.interrupt.is_set() {
-            true => Failure::Interrupted,
-            false => Failure::Unreachable(match error {
+    fn convert_error(&self, error: &ureq::Error) -> RequestError {
+        match self.wait_hooks.interrupt.is_set() {
+            true => RequestError::Interrupted,
+            false => RequestError::Unreachable(match error {
                 ureq::Error::Io(error) => error.to_string(),
                 other => other.to_string(),
             }),
@@ -324,19 +330,22 @@ impl Connection {
 
 /// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
 /// makes the server cancel the query.
-pub struct Answers {
+pub struct ResponseStream {
     status: u16,
     documents: Documents,
     is_chunked: bool,
-    is_over: bool,
+    is_finished: bool,
     has_error: bool,
     interrupt: Interrupt,
 }
 
-type Documents =
-    serde_json::StreamDeserializer<'static, serde_json::de::IoRead<BufReader<Box<dyn Read + Send>>>, Answer>;
+type Documents = serde_json::StreamDeserializer<
+    'static,
+    serde_json::de::IoRead<BufReader<Box<dyn Read + Send>>>,
+    QueryResponse,
+>;
 
-impl Answers {
+impl ResponseStream {
     fn new(response: Response<ureq::Body>, is_chunked: bool, interrupt: Interrupt) -> Self {
         let status = response.status().as_u16();
         let is_json = response
@@ -347,7 +356,7 @@ impl Answers {
         let reader: Box<dyn Read + Send> = match is_json {
             true => Box::new(response.into_body().into_reader()),
             false => {
-                let text = serde_json::json!({ "error": error_in(&text_of(response)) });
+                let text = serde_json::json!({ "error": error_message(&read_error_body(response)) });
                 Box::new(std::io::Cursor::new(text.to_string().into_bytes()))
             }
         };
@@ -356,40 +365,40 @@ impl Answers {
             status,
             documents: documents.into_iter(),
             is_chunked,
-            is_over: false,
+            is_finished: false,
             has_error: false,
             interrupt,
         }
     }
 }
 
-impl Iterator for Answers {
-    type Item = Result<Answer, Failure>;
+impl Iterator for ResponseStream {
+    type Item = Result<QueryResponse, RequestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         match self.documents.next() {
-            Some(Ok(answer)) => {
-                self.has_error |= answer.first_error().is_some();
-                self.is_over = answer.error.is_some() || !self.is_chunked;
-                Some(Ok(answer))
+            Some(Ok(chunk)) => {
+                self.has_error |= chunk.first_error().is_some();
+                self.is_finished = chunk.error.is_some() || !self.is_chunked;
+                Some(Ok(chunk))
             }
             Some(Err(error)) => {
-                self.is_over = true;
+                self.is_finished = true;
                 Some(Err(match error.io_error_kind() {
                     // Check the flag, because intermediate layers may have changed the error kind.
-                    _ if self.interrupt.is_set() => Failure::Interrupted,
-                    Some(_) => Failure::Unreachable(format!("connection lost: {error}")),
-                    None => Failure::Unreachable(format!("invalid response from server: {error}")),
+                    _ if self.interrupt.is_set() => RequestError::Interrupted,
+                    Some(_) => RequestError::Unreachable(format!("connection lost: {error}")),
+                    None => RequestError::Unreachable(format!("invalid response from server: {error}")),
                 }))
             }
             None => {
-                self.is_over = true;
-                let refused = self.status != 200 && !self.has_error;
-                refused.then(|| {
-                    Err(Failure::Refused {
+                self.is_finished = true;
+                let is_rejected = self.status != 200 && !self.has_error;
+                is_rejected.then(|| {
+                    Err(RequestError::Rejected {
                         status: self.status,
                         message: format!("received status code {} from server", self.status),
                         body: String::new(),
@@ -402,24 +411,24 @@ impl Iterator for Answers {
 }
 
 /// Reads the body of an error response, up to [`ERROR_BYTES_MAX`].
-fn text_of(response: Response<ureq::Body>) -> String {
+fn read_error_body(response: Response<ureq::Body>) -> String {
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(ERROR_BYTES_MAX).read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Returns the `error` field of a JSON body, or else the entire body.
-fn error_in(text: &str) -> String {
-    match serde_json::from_str::<Answer>(text) {
-        Ok(Answer { error: Some(error), .. }) => error,
+fn error_message(text: &str) -> String {
+    match serde_json::from_str::<QueryResponse>(text) {
+        Ok(QueryResponse { error: Some(error), .. }) => error,
         _ => text.trim_end().to_owned(),
     }
 }
 
 /// Loads the CA certificates from `SSL_CERT_FILE` or the system bundle.
 fn trusted_certificates() -> Vec<Certificate<'static>> {
-    let named = std::env::var("SSL_CERT_FILE").ok();
-    for path in named.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
+    let env_path = std::env::var("SSL_CERT_FILE").ok();
+    for path in env_path.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
         let Ok(pem) = std::fs::read(path) else { continue };
         let found: Vec<_> = CertificateDer::pem_slice_iter(&pem)
             .flatten()
@@ -433,7 +442,7 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
 }
 
 /// Percent-encodes a query parameter.
-pub fn encoded(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     for byte in text.bytes() {
         match byte {
@@ -449,7 +458,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_in_every_form() {
+    fn address_parses_all_supported_forms() {
         for (text, want) in [
             ("localhost:8086", "http://localhost:8086"),
             ("h", "http://h:8086"),
@@ -468,80 +477,81 @@ mod tests {
 
     /// Starts a mock server that sends a fixed response to one request and waits for the client to
     /// disconnect. Its thread returns the request.
-    fn server(answer: &'static str) -> (Connection, std::thread::JoinHandle<String>) {
-        server_with(answer, Waiting::default(), || ())
+    fn server(response: &'static str) -> (Connection, std::thread::JoinHandle<String>) {
+        server_with(response, WaitHooks::default(), || ())
     }
 
     /// Starts a mock server like [`server`] that calls `after_response` once it has responded.
     fn server_with(
-        answer: &'static str,
-        waiting: Waiting,
-        then: impl FnOnce() + Send + 'static,
+        response: &'static str,
+        wait_hooks: WaitHooks,
+        after_response: impl FnOnce() + Send + 'static,
     ) -> (Connection, std::thread::JoinHandle<String>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = Address::parse(&listener.local_addr().unwrap().to_string(), false).unwrap();
-        let serving = std::thread::spawn(move || {
+        let server_thread = std::thread::spawn(move || {
             use std::io::Write;
             let (mut stream, _) = listener.accept().unwrap();
-            let mut asked = [0; 4096];
-            let count = stream.read(&mut asked).unwrap();
-            stream.write_all(answer.as_bytes()).unwrap();
-            then();
+            let mut received = [0; 4096];
+            let count = stream.read(&mut received).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
+            after_response();
             // Drain any request body until the client disconnects.
             while stream.read(&mut [0; 4096]).is_ok_and(|count| count > 0) {}
-            String::from_utf8_lossy(&asked[..count]).into_owned()
+            String::from_utf8_lossy(&received[..count]).into_owned()
         });
         let target =
             Target { address, unix: None, unsafe_ssl: false, username: "u".into(), password: "p:ä".into() };
-        (Connection::new(target, waiting), serving)
+        (Connection::new(target, wait_hooks), server_thread)
     }
 
     #[test]
-    fn chunks_are_read_one_by_one() {
-        let (connection, serving) = server(
+    fn chunked_response_yields_each_chunk() {
+        let (connection, server_thread) = server(
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n\
              30\r\n{\"results\":[{\"statement_id\":0,\"partial\":true}]}\n\r\n\
              2d\r\n{\"results\":[{\"statement_id\":0,\"error\":\"e\"}]}\n\r\n0\r\n\r\n",
         );
-        let ask = Ask { text: "SELECT 'é'".into(), chunked: true, ..Ask::default() };
-        let answers: Vec<Answer> = connection.query(&ask).unwrap().map(Result::unwrap).collect();
-        assert_eq!(answers.len(), 2);
-        assert_eq!(answers[1].first_error(), Some("e"));
+        let request = QueryRequest { text: "SELECT 'é'".into(), chunked: true, ..QueryRequest::default() };
+        let chunks: Vec<QueryResponse> = connection.query(&request).unwrap().map(Result::unwrap).collect();
+        assert_eq!(chunks.len(), 2);
+        assert_eq!(chunks[1].first_error(), Some("e"));
         drop(connection);
-        let asked = serving.join().unwrap();
-        assert!(asked.starts_with("POST /query?db=&chunked=true HTTP/1.1\r\n"), "{asked}");
-        assert!(asked.to_lowercase().contains("authorization: basic dtpwosok\r\n"), "{asked}");
+        let received = server_thread.join().unwrap();
+        assert!(received.starts_with("POST /query?db=&chunked=true HTTP/1.1\r\n"), "{received}");
+        assert!(received.to_lowercase().contains("authorization: basic dtpwosok\r\n"), "{received}");
     }
 
     #[test]
-    fn a_refusal_that_is_no_json_is_told() {
-        let (connection, _serving) = server(
+    fn non_json_error_body_is_reported() {
+        let (connection, _server_thread) = server(
             "HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\nContent-Length: 9\r\n\r\nnot here\n",
         );
-        let answer = connection.query_whole(&Ask::default()).unwrap();
-        assert_eq!(answer.first_error(), Some("not here"));
+        let response = connection.query_buffered(&QueryRequest::default()).unwrap();
+        assert_eq!(response.first_error(), Some("not here"));
     }
 
     #[test]
-    fn ctrl_c_ends_a_wait_and_closes_the_connection() {
-        let waiting = Waiting::default();
-        let interrupt = waiting.interrupt.clone();
-        let (connection, serving) = server_with("", waiting, move || interrupt.set());
-        assert!(matches!(connection.query(&Ask::default()), Err(Failure::Interrupted)));
-        serving.join().unwrap();
+    fn ctrl_c_aborts_request_and_closes_connection() {
+        let wait_hooks = WaitHooks::default();
+        let interrupt = wait_hooks.interrupt.clone();
+        let (connection, server_thread) = server_with("", wait_hooks, move || interrupt.set());
+        assert!(matches!(connection.query(&QueryRequest::default()), Err(RequestError::Interrupted)));
+        server_thread.join().unwrap();
     }
 
     #[test]
-    fn ctrl_c_in_the_middle_of_an_answer_ends_it() {
-        let (connection, serving) = server(
+    fn ctrl_c_aborts_partially_read_response() {
+        let (connection, server_thread) = server(
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n\
              30\r\n{\"results\":[{\"statement_id\":0,\"partial\":true}]}\n\r\n",
         );
-        let mut answers = connection.query(&Ask { chunked: true, ..Ask::default() }).unwrap();
-        assert!(answers.next().unwrap().is_ok());
-        connection.waiting.interrupt.set();
-        assert!(matches!(answers.next(), Some(Err(Failure::Interrupted))));
-        drop(answers);
-        serving.join().unwrap();
+        let mut chunks =
+            connection.query(&QueryRequest { chunked: true, ..QueryRequest::default() }).unwrap();
+        assert!(chunks.next().unwrap().is_ok());
+        connection.wait_hooks.interrupt.set();
+        assert!(matches!(chunks.next(), Some(Err(RequestError::Interrupted))));
+        drop(chunks);
+        server_thread.join().unwrap();
     }
 }

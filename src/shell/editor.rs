@@ -12,23 +12,23 @@ use reedline::{
 };
 
 use super::catalog::Catalog;
-use super::highlight::Colours;
+use super::highlight::SyntaxHighlighter;
 use super::statement::{Completeness, completeness};
 use super::{completion, history, words};
 
 const MENU: &str = "names";
 
 /// The result of reading from the prompt.
-pub enum Typed {
+pub enum Input {
     Line(String),
     /// The user discarded the line with Ctrl-C.
-    Dropped,
+    Canceled,
     /// The user pressed Ctrl-D.
-    End,
+    Eof,
 }
 
 pub struct Editor {
-    line: Reedline,
+    reedline: Reedline,
 }
 
 impl Editor {
@@ -49,53 +49,53 @@ impl Editor {
         keys.add_binding(KeyModifiers::SHIFT, KeyCode::Enter, new_line);
         let line = Reedline::create()
             .with_history(history::open(history_file))
-            .with_completer(Box::new(Names(catalog)))
+            .with_completer(Box::new(ShellCompleter(catalog)))
             .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
             .with_quick_completions(true)
             .with_partial_completions(true)
-            .with_highlighter(Box::new(Colours))
+            .with_highlighter(Box::new(SyntaxHighlighter))
             .with_hinter(Box::new(DefaultHinter::default().with_style(Style::new().fg(Color::DarkGray))))
-            .with_validator(Box::new(Wholeness))
+            .with_validator(Box::new(InputValidator))
             .with_edit_mode(Box::new(Emacs::new(keys)))
             .with_ansi_colors(std::env::var_os("NO_COLOR").is_none())
             .use_bracketed_paste(true);
-        Self { line }
+        Self { reedline: line }
     }
 
-    pub fn read(&mut self, prompt: &str) -> std::io::Result<Typed> {
-        match self.line.read_line(&Marks { left: prompt.to_owned() })? {
-            Signal::Success(line) => Ok(Typed::Line(line)),
-            Signal::CtrlC => Ok(Typed::Dropped),
-            Signal::CtrlD => Ok(Typed::End),
-            _ => Ok(Typed::Dropped),
+    pub fn read(&mut self, prompt: &str) -> std::io::Result<Input> {
+        match self.reedline.read_line(&ShellPrompt { left: prompt.to_owned() })? {
+            Signal::Success(line) => Ok(Input::Line(line)),
+            Signal::CtrlC => Ok(Input::Canceled),
+            Signal::CtrlD => Ok(Input::Eof),
+            _ => Ok(Input::Canceled),
         }
     }
 
     pub fn history(&self) -> Vec<String> {
-        history::lines(self.line.history())
+        history::lines(self.reedline.history())
     }
 }
 
 /// Prompts for one line without saving it to the history. Returns `None` if the user cancels.
-pub fn ask(question: &str) -> std::io::Result<Option<String>> {
-    let forgetful: Box<dyn History> = Box::new(FileBackedHistory::default());
-    let mut line = Reedline::create().with_history(forgetful);
-    match line.read_line(&Marks { left: question.to_owned() })? {
+pub fn read_line(prompt: &str) -> std::io::Result<Option<String>> {
+    let temporary_history: Box<dyn History> = Box::new(FileBackedHistory::default());
+    let mut line = Reedline::create().with_history(temporary_history);
+    match line.read_line(&ShellPrompt { left: prompt.to_owned() })? {
         Signal::Success(line) => Ok(Some(line)),
         _ => Ok(None),
     }
 }
 
 /// Prompts for one line without echoing it. Returns `None` if the user cancels.
-pub fn ask_secret(question: &str) -> std::io::Result<Option<String>> {
+pub fn read_password(prompt: &str) -> std::io::Result<Option<String>> {
     use crossterm::event::{Event, KeyEventKind, read};
     use std::io::Write;
     let mut stderr = std::io::stderr();
-    write!(stderr, "{question}")?;
+    write!(stderr, "{prompt}")?;
     stderr.flush()?;
     crossterm::terminal::enable_raw_mode()?;
     let mut text = String::new();
-    let typed = loop {
+    let result = loop {
         match read() {
             Ok(Event::Key(key)) if key.kind != KeyEventKind::Release => match (key.code, key.modifiers) {
                 (KeyCode::Enter, _) => break Ok(Some(text)),
@@ -114,14 +114,14 @@ pub fn ask_secret(question: &str) -> std::io::Result<Option<String>> {
     };
     crossterm::terminal::disable_raw_mode()?;
     writeln!(stderr)?;
-    typed
+    result
 }
 
-struct Marks {
+struct ShellPrompt {
     left: String,
 }
 
-impl Prompt for Marks {
+impl Prompt for ShellPrompt {
     fn render_prompt_left(&self) -> Cow<'_, str> {
         Cow::Borrowed(&self.left)
     }
@@ -139,11 +139,11 @@ impl Prompt for Marks {
     }
 
     fn render_prompt_history_search_indicator(&self, search: PromptHistorySearch) -> Cow<'_, str> {
-        let failed = match search.status {
+        let status = match search.status {
             PromptHistorySearchStatus::Passing => "",
             PromptHistorySearchStatus::Failing => "failing ",
         };
-        Cow::Owned(format!("({failed}reverse-search '{}') ", search.term))
+        Cow::Owned(format!("({status}reverse-search '{}') ", search.term))
     }
 
     fn get_prompt_color(&self) -> reedline::Color {
@@ -152,23 +152,25 @@ impl Prompt for Marks {
 }
 
 /// Decides whether Enter submits the input or starts a new line. An empty line always submits.
-struct Wholeness;
+struct InputValidator;
 
-impl Validator for Wholeness {
+impl Validator for InputValidator {
     fn validate(&self, line: &str) -> ValidationResult {
-        if words::is_word(line) || line.ends_with('\n') {
+        if words::is_command(line) || line.ends_with('\n') {
             return ValidationResult::Complete;
         }
         match completeness(line) {
             Completeness::Unfinished => ValidationResult::Incomplete,
-            Completeness::Empty | Completeness::Whole | Completeness::Wrong => ValidationResult::Complete,
+            Completeness::Empty | Completeness::Complete | Completeness::Invalid => {
+                ValidationResult::Complete
+            }
         }
     }
 }
 
-struct Names(Catalog);
+struct ShellCompleter(Catalog);
 
-impl Completer for Names {
+impl Completer for ShellCompleter {
     fn complete(&mut self, line: &str, cursor: usize) -> CompletionResult {
         let completion = completion::complete(line, cursor, &self.0);
         let span = Span::new(completion.range.start, completion.range.end);
@@ -193,8 +195,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enter_runs_what_is_whole() {
-        let is_complete = |line: &str| matches!(Wholeness.validate(line), ValidationResult::Complete);
+    fn enter_submits_unless_statement_is_unfinished() {
+        let is_complete = |line: &str| matches!(InputValidator.validate(line), ValidationResult::Complete);
         for line in
             ["SHOW DATABASES", "use d", "\\l", "SELECT v FROM m;", "SELEC", "", "insert m v=1", "SELECT v\n"]
         {

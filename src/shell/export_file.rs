@@ -27,7 +27,7 @@ pub struct Staged {
     path: PathBuf,
     target: PathBuf,
     /// True if the file must not be removed on drop.
-    is_kept: bool,
+    keep_on_drop: bool,
 }
 
 impl ExportFile {
@@ -54,7 +54,7 @@ impl ExportFile {
             // Best effort: only root can give a file to another user.
             let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
         }
-        Ok(Self::Staged(Staged { file, path, target, is_kept: false }))
+        Ok(Self::Staged(Staged { file, path, target, keep_on_drop: false }))
     }
 
     /// Moves the export to its destination. A regular file is durable when this returns.
@@ -65,7 +65,7 @@ impl ExportFile {
         // Another program may have created the target during the export.
         OutputKind::Export.check(&staged.target)?;
         match fs::rename(&staged.path, &staged.target) {
-            Ok(()) => staged.is_kept = true,
+            Ok(()) => staged.keep_on_drop = true,
             // The target is a mount point, or another user's file in a sticky directory.
             Err(error) if error.kind() == ErrorKind::ResourceBusy || is_forbidden(&error) => {
                 return staged.copy_to_target();
@@ -81,7 +81,7 @@ impl ExportFile {
         match &mut self {
             Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {
                 staged.file.sync_all()?;
-                staged.is_kept = true;
+                staged.keep_on_drop = true;
                 staged.sync_directory().map(|()| Some(staged.path.clone()))
             }
             _ => self.commit().map(|()| None),
@@ -113,7 +113,7 @@ impl Staged {
         self.file.rewind()?;
         let mut target = OutputKind::Export.create(&self.target)?;
         let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.sync_all());
-        self.is_kept = copied.is_err();
+        self.keep_on_drop = copied.is_err();
         copied.map_err(|error| io::Error::other(format!("{error}; the export is in {}", self.path.display())))
     }
 
@@ -128,7 +128,7 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if !self.keep_on_drop {
             let _ = fs::remove_file(&self.path);
         }
     }

@@ -6,28 +6,28 @@ use tidemark_influxql::spans::{SpanKind, spans};
 
 use super::words;
 
-pub struct Colours;
+pub struct SyntaxHighlighter;
 
-impl Highlighter for Colours {
+impl Highlighter for SyntaxHighlighter {
     fn highlight(&self, line: &str, _: usize) -> StyledText {
         let mut text = StyledText::new();
-        let end = word_end(line);
+        let end = command_end(line);
         if end > 0 {
             text.push((Style::new().fg(Color::Purple).bold(), line[..end].to_owned()));
         }
         // Most command arguments are not InfluxQL, but highlighting them as InfluxQL is harmless.
         for span in spans(&line[end..]) {
-            let piece = &line[end..][span.range.clone()];
+            let token = &line[end..][span.range.clone()];
             let is_call = span.kind == SpanKind::Name && line[end + span.range.end..].starts_with('(');
-            text.push((style(span.kind, is_call), piece.to_owned()));
+            text.push((style(span.kind, is_call), token.to_owned()));
         }
         text
     }
 }
 
 /// Returns the end offset of the leading shell command, or 0 if there is none.
-fn word_end(line: &str) -> usize {
-    if !words::is_word(line) {
+fn command_end(line: &str) -> usize {
+    if !words::is_command(line) {
         return 0;
     }
     let start = line.len() - line.trim_start().len();
@@ -56,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_change_no_letter() {
+    fn highlighting_preserves_the_text() {
         for line in ["SELECT mean(v) FROM \"a\" WHERE t = 'x", "use d", "  \\d cpu", "é;", ""] {
             let text: String =
-                Colours.highlight(line, 0).buffer.into_iter().map(|(_, piece)| piece).collect();
+                SyntaxHighlighter.highlight(line, 0).buffer.into_iter().map(|(_, token)| token).collect();
             assert_eq!(text, line);
         }
     }

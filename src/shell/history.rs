@@ -15,8 +15,8 @@ const LINES_MAX: usize = 10_000;
 
 /// Returns `TIDEMARK_HISTORY` or `~/.tidemark_history`, or `None` if history should not be saved.
 pub fn path() -> Option<PathBuf> {
-    if let Some(named) = std::env::var_os("TIDEMARK_HISTORY") {
-        return (!named.is_empty()).then(|| PathBuf::from(named));
+    if let Some(env_path) = std::env::var_os("TIDEMARK_HISTORY") {
+        return (!env_path.is_empty()).then(|| PathBuf::from(env_path));
     }
     std::env::var_os("HOME")
         .filter(|home| !home.is_empty())
@@ -33,7 +33,7 @@ pub fn open(path: Option<&Path>) -> Box<dyn History> {
         }
         FileBackedHistory::with_file(LINES_MAX, path.to_owned()).ok()
     });
-    Box::new(Discreet(inner.unwrap_or_default()))
+    Box::new(RedactingHistory(inner.unwrap_or_default()))
 }
 
 /// Returns all entries, oldest first.
@@ -43,17 +43,17 @@ pub fn lines(history: &dyn History) -> Vec<String> {
 }
 
 /// Returns the line with passwords redacted, or `None` if it must not be stored at all.
-fn memorable(line: &str) -> Option<String> {
+fn sanitize(line: &str) -> Option<String> {
     let first = line.split_whitespace().next().unwrap_or_default();
     let is_secret = first.eq_ignore_ascii_case("auth");
     (!is_secret && !first.is_empty()).then(|| redact_passwords(line))
 }
 
-struct Discreet(FileBackedHistory);
+struct RedactingHistory(FileBackedHistory);
 
-impl History for Discreet {
+impl History for RedactingHistory {
     fn save(&mut self, mut item: HistoryItem) -> Result<HistoryItem> {
-        match memorable(&item.command_line) {
+        match sanitize(&item.command_line) {
             Some(line) => {
                 item.command_line = line;
                 let saved = self.0.save(item)?;
@@ -111,9 +111,9 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_not_remembered() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("history");
+    fn passwords_are_not_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("history");
         let mut history = open(Some(&file));
         for line in [
             "SHOW DATABASES",

@@ -43,9 +43,9 @@ use std::process::ExitCode;
 
 use tidemark_cli::errln;
 
-use editor::{Editor, Typed};
+use editor::{Editor, Input};
 use flags::{Flags, Refusal, USAGE};
-use session::{Session, Stop};
+use session::{Session, ShellError};
 
 /// Runs the shell. `arguments` excludes the program name.
 pub fn run(arguments: &[String]) -> ExitCode {
@@ -70,14 +70,14 @@ pub fn run(arguments: &[String]) -> ExitCode {
         print(&format!("{}\n", version()));
         return ExitCode::SUCCESS;
     }
-    match with_flags(flags) {
-        Ok(()) | Err(Stop::Quit) => ExitCode::SUCCESS,
-        Err(Stop::Output(error)) if output::is_closed_pipe(&error) => ExitCode::SUCCESS,
-        Err(Stop::Output(error)) => {
+    match run_with_flags(flags) {
+        Ok(()) | Err(ShellError::Quit) => ExitCode::SUCCESS,
+        Err(ShellError::Output(error)) if output::is_closed_pipe(&error) => ExitCode::SUCCESS,
+        Err(ShellError::Output(error)) => {
             errln!("{error}");
             ExitCode::FAILURE
         }
-        Err(Stop::Statement(error)) => {
+        Err(ShellError::Statement(error)) => {
             errln!("{error}");
             ExitCode::FAILURE
         }
@@ -99,8 +99,8 @@ fn print(text: &str) {
     let _ = io::stdout().write_all(text.as_bytes());
 }
 
-fn with_flags(mut flags: Flags) -> session::Result {
-    let fail = |text: String| Err(Stop::Statement(text));
+fn run_with_flags(mut flags: Flags) -> session::Result {
+    let fail = |text: String| Err(ShellError::Statement(text));
     let has_terminal = io::stdin().is_terminal();
     if flags.password_prompt && !has_terminal {
         return fail("unable to prompt for a password with no TTY".to_owned());
@@ -110,7 +110,7 @@ fn with_flags(mut flags: Flags) -> session::Result {
         flags.username = from_environment("INFLUX_USERNAME");
     }
     if flags.password_prompt {
-        match editor::ask_secret("password: ")? {
+        match editor::read_password("password: ")? {
             Some(password) => flags.password = password,
             None => return fail("Unable to parse password".to_owned()),
         }
@@ -142,38 +142,38 @@ fn with_flags(mut flags: Flags) -> session::Result {
     if !has_terminal {
         let mut bytes = Vec::new();
         io::stdin().read_to_end(&mut bytes)?;
-        return match text::read(bytes) {
+        return match text::decode(bytes) {
             Ok(text) => script::run(&mut session, &text),
             Err(error) => fail(error),
         };
     }
-    interact(&mut session)
+    run_interactive(&mut session)
 }
 
-fn interact(session: &mut Session) -> session::Result {
+fn run_interactive(session: &mut Session) -> session::Result {
     let url = session.connection.target().address.url();
     match &session.server_version {
-        Some(version) => session.say(&format!("Connected to {url} version {version}"))?,
+        Some(version) => session.print_line(&format!("Connected to {url} version {version}"))?,
         None => {
-            session.say(&format!("WARN: Connected to {url}, but found no server version."))?;
-            session.say("Are you sure a server is listening at the given address?")?;
+            session.print_line(&format!("WARN: Connected to {url}, but found no server version."))?;
+            session.print_line("Are you sure a server is listening at the given address?")?;
         }
     }
-    session.say(&version())?;
-    session.say("Type \\? for help.")?;
+    session.print_line(&version())?;
+    session.print_line("Type \\? for help.")?;
     session.interrupt.listen()?;
     let mut editor = Editor::new(session.catalog.clone(), history::path().as_deref());
     loop {
         let line = match editor.read(&session.prompt())? {
-            Typed::Line(line) => line,
-            Typed::Dropped => continue,
-            Typed::End => return Ok(()),
+            Input::Line(line) => line,
+            Input::Canceled => continue,
+            Input::Eof => return Ok(()),
         };
         session.history = editor.history();
-        for part in statement::script_parts(&line, words::is_word) {
+        for part in statement::script_parts(&line, words::is_command) {
             match commands::run(session, &part) {
                 // The error has already been printed.
-                Ok(()) | Err(Stop::Statement(_)) => {}
+                Ok(()) | Err(ShellError::Statement(_)) => {}
                 stop => return stop,
             }
         }

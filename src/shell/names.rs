@@ -41,13 +41,13 @@ pub fn insert(text: &str) -> Result<Insert<'_>, String> {
     }
     let (mut name, mut rest) = identifier(after);
     let (mut database, mut retention_policy) = (None, None);
-    if let Some(behind) = rest.strip_prefix('.') {
+    if let Some(remainder) = rest.strip_prefix('.') {
         database = Some(name);
-        (name, rest) = identifier(behind);
+        (name, rest) = identifier(remainder);
     }
-    if let Some(behind) = rest.strip_prefix(' ') {
+    if let Some(remainder) = rest.strip_prefix(' ') {
         retention_policy = Some(name);
-        rest = behind;
+        rest = remainder;
     }
     Ok(Insert { database, retention_policy, line: rest })
 }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn insert_finds_its_target() {
+    fn insert_parses_database_and_policy() {
         let check = |text: &'static str, database: Option<&str>, policy: Option<&str>, line: &'static str| {
             let want = Insert {
                 database: database.map(str::to_owned),

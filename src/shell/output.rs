@@ -34,45 +34,49 @@ impl Output {
     }
 
     /// Returns whether results currently go to a terminal.
-    pub fn is_watched(&self) -> bool {
+    pub fn writes_to_terminal(&self) -> bool {
         self.is_terminal && self.file.is_none()
     }
 
     /// Returns the terminal's columns and rows, or `None` if results do not go to a terminal.
     pub fn size(&self) -> Option<(usize, usize)> {
-        let (columns, lines) = crossterm::terminal::size().ok().filter(|_| self.is_watched())?;
+        let (columns, lines) = crossterm::terminal::size().ok().filter(|_| self.writes_to_terminal())?;
         Some((usize::from(columns.max(20)), usize::from(lines.max(5))))
     }
 
     /// Returns a writer for one response.
-    pub fn begin(&mut self, may_page: bool) -> Sheet<'_> {
+    pub fn begin(&mut self, may_page: bool) -> ResultWriter<'_> {
         let lines = self.size().filter(|_| may_page && self.pager).map(|(_, lines)| lines);
         match &mut self.file {
-            Some(file) => Sheet::Plain(Box::new(file)),
+            Some(file) => ResultWriter::Direct(Box::new(file)),
             None => match lines {
-                Some(lines) => Sheet::Held { text: Vec::new(), lines_left: lines.saturating_sub(2) },
-                None => Sheet::Plain(Box::new(BufWriter::with_capacity(64 << 10, io::stdout().lock()))),
+                Some(lines) => {
+                    ResultWriter::Buffered { text: Vec::new(), lines_left: lines.saturating_sub(2) }
+                }
+                None => {
+                    ResultWriter::Direct(Box::new(BufWriter::with_capacity(64 << 10, io::stdout().lock())))
+                }
             },
         }
     }
 }
 
 /// Writes one response, and starts a pager if the output exceeds the screen.
-pub enum Sheet<'a> {
-    Plain(Box<dyn Write + 'a>),
+pub enum ResultWriter<'a> {
+    Direct(Box<dyn Write + 'a>),
     /// Buffers the output while it still fits on the screen.
-    Held {
+    Buffered {
         text: Vec<u8>,
         lines_left: usize,
     },
     Paged(Child),
 }
 
-impl Sheet<'_> {
+impl ResultWriter<'_> {
     /// Writes any buffered output, and waits for the pager to exit if one was started.
-    pub fn end(mut self) -> io::Result<()> {
+    pub fn finish(mut self) -> io::Result<()> {
         self.flush()?;
-        if let Self::Held { text, .. } = &mut self {
+        if let Self::Buffered { text, .. } = &mut self {
             let mut stdout = io::stdout().lock();
             stdout.write_all(text)?;
             stdout.flush()?;
@@ -85,17 +89,17 @@ impl Sheet<'_> {
     }
 }
 
-impl Write for Sheet<'_> {
+impl Write for ResultWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Plain(out) => return out.write(bytes),
+            Self::Direct(out) => return out.write(bytes),
             Self::Paged(child) => {
                 return match &mut child.stdin {
                     Some(stdin) => stdin.write(bytes),
                     None => Err(io::ErrorKind::BrokenPipe.into()),
                 };
             }
-            Self::Held { text, lines_left } => {
+            Self::Buffered { text, lines_left } => {
                 text.extend_from_slice(bytes);
                 let lines = bytes.iter().filter(|&&byte| byte == b'\n').count();
                 if lines <= *lines_left {
@@ -105,7 +109,7 @@ impl Write for Sheet<'_> {
                 let text = std::mem::take(text);
                 *self = match start_pager() {
                     Some(child) => Self::Paged(child),
-                    None => Self::Plain(Box::new(io::stdout())),
+                    None => Self::Direct(Box::new(io::stdout())),
                 };
                 self.write_all(&text)?;
             }
@@ -115,8 +119,8 @@ impl Write for Sheet<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Self::Plain(out) => out.flush(),
-            Self::Held { .. } | Self::Paged(_) => Ok(()),
+            Self::Direct(out) => out.flush(),
+            Self::Buffered { .. } | Self::Paged(_) => Ok(()),
         }
     }
 }

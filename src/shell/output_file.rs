@@ -48,7 +48,7 @@ impl OutputKind {
     pub fn check(self, path: &Path) -> io::Result<()> {
         // Devices and pipes have no content to lose.
         let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
-        if has_content && !self.wrote(File::open(path)?)? {
+        if has_content && !self.matches_content(File::open(path)?)? {
             let message = "the file exists and is not earlier output of this command: remove it or choose \
                  another path";
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
@@ -57,7 +57,7 @@ impl OutputKind {
     }
 
     /// Returns whether the file looks like output of this kind.
-    fn wrote(self, file: File) -> io::Result<bool> {
+    fn matches_content(self, file: File) -> io::Result<bool> {
         Ok(match self {
             Self::Export => is_export(&head(file)?),
             Self::Rejects => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Queries that finish within this time show no progress indicator.
-const QUIET: Duration = Duration::from_millis(500);
+const DISPLAY_DELAY: Duration = Duration::from_millis(500);
 
 /// The spinner of a running query. Cheap to clone.
 #[derive(Clone)]
@@ -31,9 +31,9 @@ impl QueryProgress {
     }
 
     /// Redraws the spinner, unless the query has run for less than [`DISPLAY_DELAY`].
-    pub fn turn(&self) {
+    pub fn tick(&self) {
         let Ok(mut state) = self.0.lock() else { return };
-        if state.started.elapsed() < QUIET {
+        if state.started.elapsed() < DISPLAY_DELAY {
             return;
         }
         let (rows, seconds) = (state.rows, state.started.elapsed().as_secs_f64());
@@ -42,8 +42,8 @@ impl QueryProgress {
             bar.set_style(style("{spinner} {msg}"));
             bar
         });
-        let so_far = if rows > 0 { format!(", {} rows", HumanCount(rows)) } else { String::new() };
-        bar.set_message(format!("{seconds:.1} s{so_far}  (Ctrl-C to cancel)"));
+        let row_count = if rows > 0 { format!(", {} rows", HumanCount(rows)) } else { String::new() };
+        bar.set_message(format!("{seconds:.1} s{row_count}  (Ctrl-C to cancel)"));
         bar.tick();
     }
 

@@ -6,13 +6,13 @@ use std::time::Instant;
 use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
 
 use super::chart::Chart;
-use super::connection::{Answers, Ask, Connection, Failure};
-use super::format::{Format, Formatter, Schema, SchemaSource, Surroundings, formatter, visible};
+use super::connection::{Connection, QueryRequest, RequestError, ResponseStream};
+use super::format::{Format, FormatContext, Formatter, Schema, SchemaSource, escape_controls, formatter};
 use super::output::is_closed_pipe;
 use super::progress::QueryProgress;
-use super::response::plain;
-use super::session::{Result, Session, Stop};
-use super::statement::{caret, qualified};
+use super::response::value_to_string;
+use super::session::{Result, Session, ShellError};
+use super::statement::{caret, qualify_sources};
 
 /// How to display a result.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -27,23 +27,23 @@ pub enum View {
 pub fn run(session: &mut Session, text: &str, view: View) -> Result {
     let settings = &session.settings;
     let view = match view {
-        View::Settings if settings.chart && session.output.is_watched() => View::Chart,
+        View::Settings if settings.chart && session.output.writes_to_terminal() => View::Chart,
         View::Settings => View::As(settings.format),
         view => view,
     };
-    let sent = match settings.retention_policy.as_str() {
+    let query_text = match settings.retention_policy.as_str() {
         "" => Ok(text.to_owned()),
-        policy => qualified(text, &settings.database, policy),
+        policy => qualify_sources(text, &settings.database, policy),
     };
-    let sent = match sent {
-        Ok(sent) => sent,
+    let query_text = match query_text {
+        Ok(query_text) => query_text,
         Err(error) => {
-            session.say(&format!("ERR: {error}"))?;
-            return Err(Stop::Statement(error));
+            session.print_line(&format!("ERR: {error}"))?;
+            return Err(ShellError::Statement(error));
         }
     };
-    let ask = Ask {
-        text: sent,
+    let request = QueryRequest {
+        text: query_text,
         database: settings.database.clone(),
         retention_policy: settings.retention_policy.clone(),
         epoch: match view {
@@ -54,21 +54,21 @@ pub fn run(session: &mut Session, text: &str, view: View) -> Result {
         chunked: settings.chunked,
         chunk_size: settings.chunk_size,
         node: settings.node,
-        limit: None,
+        timeout: None,
     };
     session.interrupt.clear();
     let started = Instant::now();
     let progress = start_progress(session);
-    let done = show(session, &ask, view, progress.as_ref());
-    session.connection.waiting.on_turn(None);
+    let result = execute_and_print(session, &request, view, progress.as_ref());
+    session.connection.wait_hooks.set_poll_callback(None);
     if let Some(progress) = &progress {
         progress.clear();
     }
     let elapsed = started.elapsed();
-    forget_names(session, text);
-    tell(session, text, done?)?;
+    invalidate_completions(session, text);
+    report_outcome(session, text, result?)?;
     if session.settings.timing {
-        session.say(&format!("Time: {:.3} ms", elapsed.as_secs_f64() * 1e3))?;
+        session.print_line(&format!("Time: {:.3} ms", elapsed.as_secs_f64() * 1e3))?;
     }
     Ok(())
 }
@@ -79,125 +79,131 @@ fn start_progress(session: &Session) -> Option<QueryProgress> {
         return None;
     }
     let progress = QueryProgress::new();
-    let shown = progress.clone();
-    session.connection.waiting.on_turn(Some(Box::new(move || shown.turn())));
+    let spinner = progress.clone();
+    session.connection.wait_hooks.set_poll_callback(Some(Box::new(move || spinner.tick())));
     Some(progress)
 }
 
 /// The outcome of a query.
 enum Outcome {
-    Good,
+    Success,
     /// The request failed, or the response contained an error.
     Error(String),
 }
 
-fn show(session: &mut Session, ask: &Ask, view: View, progress: Option<&QueryProgress>) -> Result<Outcome> {
-    let answers = match session.connection.query(ask) {
-        Ok(answers) => answers,
+fn execute_and_print(
+    session: &mut Session,
+    request: &QueryRequest,
+    view: View,
+    progress: Option<&QueryProgress>,
+) -> Result<Outcome> {
+    let chunks = match session.connection.query(request) {
+        Ok(chunks) => chunks,
         Err(failure) => return Ok(Outcome::Error(failure.to_string())),
     };
     let size = session.output.size();
     let mut formatter: Box<dyn Formatter> = match view {
         View::Chart => Box::new(Chart::new(size)),
-        View::As(format) => formatter(format, surroundings(session, format, ask)),
+        View::As(format) => formatter(format, format_context(session, format, request)),
         View::Settings => {
-            formatter(session.settings.format, surroundings(session, session.settings.format, ask))
+            formatter(session.settings.format, format_context(session, session.settings.format, request))
         }
     };
     let may_page = match view {
-        View::As(format) => format.is_for_people() && session.is_interactive,
+        View::As(format) => format.is_human_readable() && session.is_interactive,
         View::Chart | View::Settings => false,
     };
-    let mut sheet = session.output.begin(may_page);
-    let written = pour(answers, formatter.as_mut(), &mut sheet, progress);
-    let ended = sheet.end();
-    match written.and_then(|outcome| ended.map(|()| outcome)) {
+    let mut writer = session.output.begin(may_page);
+    let written = write_response(chunks, formatter.as_mut(), &mut writer, progress);
+    let finished = writer.finish();
+    match written.and_then(|outcome| finished.map(|()| outcome)) {
         Ok(outcome) => Ok(outcome),
         // The user quit the pager, which is not an error.
-        Err(error) if is_closed_pipe(&error) && session.is_interactive => Ok(Outcome::Good),
-        Err(error) => Err(Stop::Output(error)),
+        Err(error) if is_closed_pipe(&error) && session.is_interactive => Ok(Outcome::Success),
+        Err(error) => Err(ShellError::Output(error)),
     }
 }
 
 /// Streams response chunks through the formatter to `out`.
-fn pour(
-    answers: Answers,
+fn write_response(
+    chunks: ResponseStream,
     formatter: &mut dyn Formatter,
     out: &mut dyn Write,
     progress: Option<&QueryProgress>,
 ) -> std::io::Result<Outcome> {
     let mut error = None;
-    for answer in answers {
-        let answer = match answer {
-            Ok(answer) => answer,
+    for chunk in chunks {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
             Err(failure) => {
                 if let Some(progress) = progress {
                     progress.clear();
                 }
                 // After Ctrl-C, print the rows received so far. Other errors discard buffered output.
-                if matches!(failure, Failure::Interrupted) {
+                if matches!(failure, RequestError::Interrupted) {
                     formatter.finish(out)?;
                 }
                 return Ok(Outcome::Error(failure.to_string()));
             }
         };
-        error = error.or_else(|| answer.first_error().map(str::to_owned));
+        error = error.or_else(|| chunk.first_error().map(str::to_owned));
         if let Some(progress) = progress {
-            let series = answer.results.iter().flat_map(|result| &result.series);
+            let series = chunk.results.iter().flat_map(|result| &result.series);
             progress.add_rows(series.map(|series| series.values.len() as u64).sum());
             progress.clear();
         }
-        formatter.answer(answer, out)?;
+        formatter.write_chunk(chunk, out)?;
     }
     formatter.finish(out)?;
-    Ok(error.map_or(Outcome::Good, Outcome::Error))
+    Ok(error.map_or(Outcome::Success, Outcome::Error))
 }
 
-fn surroundings(session: &Session, format: Format, ask: &Ask) -> Surroundings {
-    Surroundings {
+fn format_context(session: &Session, format: Format, request: &QueryRequest) -> FormatContext {
+    FormatContext {
         pretty: session.settings.pretty,
         width: session.output.size().map(|(columns, _)| columns),
-        is_terminal: session.output.is_watched(),
-        schema: (format == Format::Line).then(|| schema_source(&session.connection, ask)),
+        is_terminal: session.output.writes_to_terminal(),
+        schema: (format == Format::Line).then(|| schema_source(&session.connection, request)),
     }
 }
 
 /// Returns a callback that fetches a measurement's tag keys and field types for the `line` format.
-pub fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
+pub fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
     let connection = connection.clone();
     // Prefer a database that the query names explicitly.
-    let database = named_database(&ask.text).unwrap_or_else(|| ask.database.clone());
+    let database = explicit_database(&request.text).unwrap_or_else(|| request.database.clone());
     Box::new(move |measurement| {
         let from = quote_ident(measurement);
         let rows = |statement: String| {
-            let ask = Ask { text: statement, database: database.clone(), ..Ask::default() };
-            let answer = connection.query_whole(&ask).unwrap_or_default();
-            answer.results.into_iter().flat_map(|result| result.series).flat_map(|series| series.values)
+            let request =
+                QueryRequest { text: statement, database: database.clone(), ..QueryRequest::default() };
+            let response = connection.query_buffered(&request).unwrap_or_default();
+            response.results.into_iter().flat_map(|result| result.series).flat_map(|series| series.values)
         };
         let mut schema = Schema::default();
         for row in rows(format!("SHOW TAG KEYS FROM {from}")) {
-            schema.tag_keys.extend(row.first().map(plain));
+            schema.tag_keys.extend(row.first().map(value_to_string));
         }
         let mut floats = Vec::new();
         for row in rows(format!("SHOW FIELD KEYS FROM {from}")) {
-            let letter = match row.get(1).and_then(|kind| kind.as_str()) {
+            let suffix = match row.get(1).and_then(|kind| kind.as_str()) {
                 Some("integer") => 'i',
                 Some("unsigned") => 'u',
                 Some("float") => {
-                    floats.extend(row.first().map(plain));
+                    floats.extend(row.first().map(value_to_string));
                     continue;
                 }
                 _ => continue,
             };
-            schema.integers.extend(row.first().map(|name| (plain(name), letter)));
+            schema.integer_suffixes.extend(row.first().map(|name| (value_to_string(name), suffix)));
         }
         // `SELECT` returns a field as a float if it is a float in any shard.
-        schema.integers.retain(|name, _| !floats.contains(name));
+        schema.integer_suffixes.retain(|name, _| !floats.contains(name));
         schema
     })
 }
 
-fn named_database(text: &str) -> Option<String> {
+fn explicit_database(text: &str) -> Option<String> {
     let query = parse_query(text, &Parameters::new()).ok()?;
     query.statements.iter().find_map(|statement| match statement {
         Statement::Select(select) => select.sources.iter().find_map(|source| match source {
@@ -208,31 +214,32 @@ fn named_database(text: &str) -> Option<String> {
     })
 }
 
-fn tell(session: &Session, text: &str, outcome: Outcome) -> Result {
+fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {
     let Outcome::Error(error) = outcome else { return Ok(()) };
     match session.output.is_terminal {
-        true => {
-            session.say(&format!("ERR: {}", error.lines().map(visible).collect::<Vec<_>>().join("\n")))?
-        }
-        false => session.say(&format!("ERR: {error}"))?,
+        true => session.print_line(&format!(
+            "ERR: {}",
+            error.lines().map(escape_controls).collect::<Vec<_>>().join("\n")
+        ))?,
+        false => session.print_line(&format!("ERR: {error}"))?,
     }
     if session.is_interactive
         && session.output.is_terminal
         && let Some(caret) = caret(text, &error)
     {
-        session.say(&caret)?;
+        session.print_line(&caret)?;
     }
     if session.settings.database.is_empty() {
-        session.say("Warning: It is possible this error is due to not setting a database.")?;
-        session.say("Please set a database with the command \"use <database>\".")?;
+        session.print_line("Warning: It is possible this error is due to not setting a database.")?;
+        session.print_line("Please set a database with the command \"use <database>\".")?;
     }
-    Err(Stop::Statement(error))
+    Err(ShellError::Statement(error))
 }
 
 /// Clears the completion cache after a statement that may change the schema.
-fn forget_names(session: &Session, text: &str) {
+fn invalidate_completions(session: &Session, text: &str) {
     let first = text.split_whitespace().next().unwrap_or_default();
     if !["select", "show", "explain"].iter().any(|word| first.eq_ignore_ascii_case(word)) {
-        session.catalog.forget();
+        session.catalog.invalidate();
     }
 }

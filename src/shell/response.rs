@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 /// One JSON document from `/query`: a complete response, or one chunk of it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Answer {
+pub struct QueryResponse {
     pub results: Vec<StatementResult>,
     pub error: Option<String>,
 }
@@ -37,7 +37,7 @@ pub struct Message {
     pub text: String,
 }
 
-impl Answer {
+impl QueryResponse {
     /// Returns the top-level error, or else the first statement error.
     pub fn first_error(&self) -> Option<&str> {
         self.error.as_deref().or_else(|| self.results.iter().find_map(|result| result.error.as_deref()))
@@ -59,7 +59,7 @@ impl Series {
     }
 
     /// Returns a copy of the series without its rows.
-    pub fn head(&self) -> Series {
+    pub fn header(&self) -> Series {
         Series {
             name: self.name.clone(),
             tags: self.tags.clone(),
@@ -70,7 +70,7 @@ impl Series {
 }
 
 /// Formats a value as unquoted text. Null becomes the empty string.
-pub fn plain(value: &Value) -> String {
+pub fn value_to_string(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
@@ -86,21 +86,21 @@ mod tests {
     fn numbers_keep_their_text() {
         let text = r#"{"results":[{"statement_id":0,"series":[{"name":"m","columns":["time","v"],
             "values":[[1000000000000000001,1.50],[2,1e+21],[3,null]]}]}]}"#;
-        let answer: Answer = serde_json::from_str(text).unwrap();
-        let rows = &answer.results[0].series[0].values;
-        assert_eq!(plain(&rows[0][0]), "1000000000000000001");
-        assert_eq!(plain(&rows[0][1]), "1.50");
-        assert_eq!(plain(&rows[1][1]), "1e+21");
-        assert_eq!(plain(&rows[2][1]), "");
+        let response: QueryResponse = serde_json::from_str(text).unwrap();
+        let rows = &response.results[0].series[0].values;
+        assert_eq!(value_to_string(&rows[0][0]), "1000000000000000001");
+        assert_eq!(value_to_string(&rows[0][1]), "1.50");
+        assert_eq!(value_to_string(&rows[1][1]), "1e+21");
+        assert_eq!(value_to_string(&rows[2][1]), "");
     }
 
     #[test]
-    fn the_first_error_is_found_wherever_it_stands() {
-        let answer: Answer =
+    fn first_error_finds_statement_and_top_level_errors() {
+        let response: QueryResponse =
             serde_json::from_str(r#"{"results":[{"statement_id":0},{"statement_id":1,"error":"no"}]}"#)
                 .unwrap();
-        assert_eq!(answer.first_error(), Some("no"));
-        let answer: Answer = serde_json::from_str(r#"{"error":"bad"}"#).unwrap();
-        assert_eq!(answer.first_error(), Some("bad"));
+        assert_eq!(response.first_error(), Some("no"));
+        let response: QueryResponse = serde_json::from_str(r#"{"error":"bad"}"#).unwrap();
+        assert_eq!(response.first_error(), Some("bad"));
     }
 }

@@ -1,7 +1,7 @@
 //! Runs non-interactive input from `-execute`, standard input and `\i`.
 
 use super::query::{self, View};
-use super::session::{Result, Session, Stop};
+use super::session::{Result, Session, ShellError};
 use super::statement::{Completeness, completeness, end_of_line, script_parts};
 use super::{commands, words};
 
@@ -23,12 +23,12 @@ pub fn run_lines(session: &mut Session, text: &str) -> Result {
             pending.push('\n');
         }
         pending.push_str(line.unwrap_or(text));
-        let wait = match completeness(&pending) {
+        let needs_more = match completeness(&pending) {
             Completeness::Empty => true,
-            Completeness::Unfinished => !words::is_word(&pending),
-            Completeness::Whole | Completeness::Wrong => false,
+            Completeness::Unfinished => !words::is_command(&pending),
+            Completeness::Complete | Completeness::Invalid => false,
         };
-        if !wait {
+        if !needs_more {
             is_empty = false;
             commands::run(session, &std::mem::take(&mut pending))?;
         }
@@ -42,16 +42,16 @@ pub fn run_lines(session: &mut Session, text: &str) -> Result {
 /// Runs a script from standard input or a file. As in `influx`, it is sent as one query, unless it contains
 /// shell commands.
 pub fn run(session: &mut Session, text: &str) -> Result {
-    let parts = script_parts(text, words::is_word);
+    let parts = script_parts(text, words::is_command);
     for part in parts {
-        let done = match words::is_word(&part) {
+        let result = match words::is_command(&part) {
             true => commands::run(session, &part),
             false => query::run(session, &part, View::Settings),
         };
-        match done {
+        match result {
             // In an interactive session, a script continues after an error.
-            Err(Stop::Statement(_)) if session.is_interactive => {}
-            done => done?,
+            Err(ShellError::Statement(_)) if session.is_interactive => {}
+            result => result?,
         }
     }
     Ok(())

@@ -3,16 +3,16 @@
 use std::io::{self, Write};
 
 use super::catalog::Catalog;
-use super::connection::{Address, Connection, Failure, Target};
+use super::connection::{Address, Connection, RequestError, Target};
 use super::flags::Flags;
 use super::format::Format;
 use super::interrupt::Interrupt;
 use super::output::Output;
-use super::socket::Waiting;
+use super::socket::WaitHooks;
 
 /// The reason why a command stopped.
 #[derive(Debug)]
-pub enum Stop {
+pub enum ShellError {
     /// Writing the output failed.
     Output(io::Error),
     /// A statement or command failed, which aborts a script. Interactive users have already seen the error.
@@ -21,13 +21,13 @@ pub enum Stop {
     Quit,
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for ShellError {
     fn from(error: io::Error) -> Self {
         Self::Output(error)
     }
 }
 
-pub type Result<T = ()> = std::result::Result<T, Stop>;
+pub type Result<T = ()> = std::result::Result<T, ShellError>;
 
 /// Session options, most of which the `settings` command prints.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ pub struct Settings {
     pub timing: bool,
     pub chart: bool,
     /// The format to restore when `\x` is toggled off.
-    pub format_before: Option<Format>,
+    pub previous_format: Option<Format>,
 }
 
 pub struct Session {
@@ -74,7 +74,7 @@ pub const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
 impl Session {
     /// Connects to the server. On failure, returns the message to print before exiting.
     pub fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
-        super::connection::refuse_password(&flags.host)?;
+        super::connection::reject_embedded_password(&flags.host)?;
         let interrupt = Interrupt::default();
         let output = Output::new();
         let address = Address {
@@ -90,8 +90,9 @@ impl Session {
             username: flags.username.clone(),
             password: flags.password.clone(),
         };
-        let connection = Connection::new(target, Waiting::new(interrupt.clone()));
-        let server_version = connection.ping().map_err(|failure| unreachable(&connection, &failure))?;
+        let connection = Connection::new(target, WaitHooks::new(interrupt.clone()));
+        let server_version =
+            connection.ping().map_err(|failure| connect_error_message(&connection, &failure))?;
         let is_at_terminal = is_interactive && output.is_terminal;
         let mut session = Self {
             settings: Settings {
@@ -106,7 +107,7 @@ impl Session {
                 node: flags.node,
                 timing: false,
                 chart: false,
-                format_before: None,
+                previous_format: None,
             },
             connection,
             output,
@@ -126,7 +127,7 @@ impl Session {
     /// Points the completion cache at the current server and user.
     pub fn reconnect_catalog(&mut self) {
         // Use a separate interrupt flag, so that canceling a query does not break completion.
-        let connection = Connection::new(self.connection.target().clone(), Waiting::default());
+        let connection = Connection::new(self.connection.target().clone(), WaitHooks::default());
         self.catalog.connect(connection);
         self.catalog.set_database(&self.settings.database);
     }
@@ -137,11 +138,11 @@ impl Session {
             "" => target.address.clone(),
             address => match Address::parse(address, self.ssl) {
                 Ok(address) => address,
-                Err(error) => return self.refuse(&error),
+                Err(error) => return self.fail(&error),
             },
         };
         let target = Target { address, unix: None, ..target };
-        let connection = Connection::new(target, self.connection.waiting.clone());
+        let connection = Connection::new(target, self.connection.wait_hooks.clone());
         match connection.ping() {
             Ok(version) => {
                 self.server_version = version;
@@ -149,7 +150,7 @@ impl Session {
                 self.reconnect_catalog();
                 Ok(())
             }
-            Err(failure) => self.refuse(&format!("{}: {failure}", connection.target().address.url())),
+            Err(failure) => self.fail(&format!("{}: {failure}", connection.target().address.url())),
         }
     }
 
@@ -163,38 +164,38 @@ impl Session {
     }
 
     /// Prints a line to standard output.
-    pub fn say(&self, text: &str) -> Result {
+    pub fn print_line(&self, text: &str) -> Result {
         let mut stdout = io::stdout().lock();
         writeln!(stdout, "{text}")?;
         Ok(stdout.flush()?)
     }
 
     /// Returns an error that aborts a script. In an interactive session, also prints it.
-    pub fn refuse(&self, error: &str) -> Result {
+    pub fn fail(&self, error: &str) -> Result {
         if self.is_interactive {
-            self.say(&format!("ERR: {error}"))?;
+            self.print_line(&format!("ERR: {error}"))?;
         }
-        Err(Stop::Statement(error.to_owned()))
+        Err(ShellError::Statement(error.to_owned()))
     }
 }
 
-fn unreachable(connection: &Connection, failure: &Failure) -> String {
+fn connect_error_message(connection: &Connection, failure: &RequestError) -> String {
     let target = connection.target();
-    let place = match &target.unix {
+    let endpoint = match &target.unix {
         Some(path) => path.display().to_string(),
         None => target.address.url(),
     };
     let mut hint = "Please check your connection settings and ensure the server is running.";
-    let attempt = |ssl: bool, unsafe_ssl: bool| {
+    let can_connect = |ssl: bool, unsafe_ssl: bool| {
         let address = Address { ssl, ..target.address.clone() };
-        Connection::new(Target { address, unsafe_ssl, ..target.clone() }, Waiting::default()).ping().is_ok()
+        Connection::new(Target { address, unsafe_ssl, ..target.clone() }, WaitHooks::default()).ping().is_ok()
     };
     if target.unix.is_none() {
-        if !target.address.ssl && attempt(true, true) {
+        if !target.address.ssl && can_connect(true, true) {
             hint = "Please use the -ssl flag to connect using SSL.";
-        } else if target.address.ssl && !target.unsafe_ssl && attempt(true, true) {
+        } else if target.address.ssl && !target.unsafe_ssl && can_connect(true, true) {
             hint = "You may use -unsafeSsl to connect anyway, but the SSL connection will not be secure.";
         }
     }
-    format!("Failed to connect to {place}: {failure}\n{hint}")
+    format!("Failed to connect to {endpoint}: {failure}\n{hint}")
 }

@@ -17,47 +17,47 @@ use ureq::unversioned::transport::{
 use super::interrupt::Interrupt;
 
 /// How often a blocked read checks for Ctrl-C and the timeout.
-const TURN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a TCP connection.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error kind of a read after Ctrl-C. `ErrorKind::Interrupted` would make readers retry.
 const INTERRUPTED: ErrorKind = ErrorKind::ConnectionAborted;
 
 /// The interrupt flag and progress callback that a connection's sockets poll while they wait.
 #[derive(Clone, Default)]
-pub struct Waiting {
+pub struct WaitHooks {
     pub interrupt: Interrupt,
-    on_turn: Arc<Mutex<Option<Box<dyn FnMut() + Send>>>>,
+    on_poll: Arc<Mutex<Option<Box<dyn FnMut() + Send>>>>,
 }
 
-impl Waiting {
+impl WaitHooks {
     pub fn new(interrupt: Interrupt) -> Self {
-        Self { interrupt, on_turn: Arc::default() }
+        Self { interrupt, on_poll: Arc::default() }
     }
 
     /// Sets or clears the callback that runs at every poll.
-    pub fn on_turn(&self, call: Option<Box<dyn FnMut() + Send>>) {
-        if let Ok(mut on_turn) = self.on_turn.lock() {
-            *on_turn = call;
+    pub fn set_poll_callback(&self, callback: Option<Box<dyn FnMut() + Send>>) {
+        if let Ok(mut on_poll) = self.on_poll.lock() {
+            *on_poll = callback;
         }
     }
 
-    fn turn(&self) -> io::Result<()> {
+    fn poll(&self) -> io::Result<()> {
         if self.interrupt.is_set() {
             return Err(io::Error::new(INTERRUPTED, "interrupted"));
         }
-        if let Ok(mut on_turn) = self.on_turn.lock()
-            && let Some(call) = on_turn.as_mut()
+        if let Ok(mut on_poll) = self.on_poll.lock()
+            && let Some(callback) = on_poll.as_mut()
         {
-            call();
+            callback();
         }
         Ok(())
     }
 }
 
-impl fmt::Debug for Waiting {
+impl fmt::Debug for WaitHooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WaitHooks")
     }
@@ -68,7 +68,7 @@ impl fmt::Debug for Waiting {
 pub struct SocketConnector {
     /// If set, connect to this Unix socket instead of the URL's host.
     pub unix: Option<PathBuf>,
-    pub waiting: Waiting,
+    pub wait_hooks: WaitHooks,
 }
 
 impl Connector<()> for SocketConnector {
@@ -83,27 +83,27 @@ impl Connector<()> for SocketConnector {
             Some(path) => Socket::Unix(UnixStream::connect(path)?),
             None => connect_tcp(details)?,
         };
-        socket.set_read_timeout(TURN)?;
+        socket.set_read_timeout(POLL_INTERVAL)?;
         let buffers =
             LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(SocketTransport { socket, buffers, waiting: self.waiting.clone() }))
+        Ok(Some(SocketTransport { socket, buffers, wait_hooks: self.wait_hooks.clone() }))
     }
 }
 
 /// Connects to the first resolved address that accepts the connection.
 fn connect_tcp(details: &ConnectionDetails<'_>) -> Result<Socket, ureq::Error> {
-    let limit = details.timeout.not_zero().map_or(CONNECT_MAX, |after| (*after).min(CONNECT_MAX));
-    let mut last = io::Error::new(ErrorKind::NotFound, "the host name did not resolve to any address");
+    let timeout = details.timeout.not_zero().map_or(CONNECT_TIMEOUT, |after| (*after).min(CONNECT_TIMEOUT));
+    let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name did not resolve to any address");
     for address in &details.addrs {
-        match TcpStream::connect_timeout(address, limit) {
+        match TcpStream::connect_timeout(address, timeout) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
                 return Ok(Socket::Tcp(stream));
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(ureq::Error::Io(last))
+    Err(ureq::Error::Io(last_error))
 }
 
 enum Socket {
@@ -144,7 +144,7 @@ impl Socket {
 pub struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
-    waiting: Waiting,
+    wait_hooks: WaitHooks,
 }
 
 impl fmt::Debug for SocketTransport {
@@ -159,7 +159,7 @@ impl Transport for SocketTransport {
     }
 
     fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), ureq::Error> {
-        self.waiting.turn()?;
+        self.wait_hooks.poll()?;
         let output = &self.buffers.output()[..amount];
         Ok(self.socket.write_all(output)?)
     }
@@ -168,7 +168,7 @@ impl Transport for SocketTransport {
         let limit = timeout.not_zero().map(|after| *after);
         let started = Instant::now();
         loop {
-            self.waiting.turn()?;
+            self.wait_hooks.poll()?;
             match self.socket.read(self.buffers.input_append_buf()) {
                 Ok(count) => {
                     self.buffers.input_appended(count);
@@ -189,12 +189,12 @@ impl Transport for SocketTransport {
     fn is_open(&mut self) -> bool {
         let probe = |socket: &mut Socket| -> io::Result<bool> {
             socket.set_nonblocking(true)?;
-            let nothing = match socket.read(&mut [0]) {
+            let is_idle = match socket.read(&mut [0]) {
                 Err(error) => error.kind() == ErrorKind::WouldBlock,
                 Ok(_) => false,
             };
             socket.set_nonblocking(false)?;
-            Ok(nothing)
+            Ok(is_idle)
         };
         probe(&mut self.socket).unwrap_or(false)
     }

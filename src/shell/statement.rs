@@ -3,7 +3,7 @@
 
 use tidemark_influxql::spans::{SpanKind, spans};
 use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
-use tidemark_line_protocol::LineEnd;
+use tidemark_line_protocol::LineEndScanner;
 
 use super::words;
 
@@ -12,33 +12,33 @@ use super::words;
 pub enum Completeness {
     /// Contains only whitespace and comments.
     Empty,
-    Whole,
+    Complete,
     /// Continues on the next line.
     Unfinished,
     /// Has a syntax error that more input cannot fix.
-    Wrong,
+    Invalid,
 }
 
 pub fn completeness(text: &str) -> Completeness {
-    let meaning = |kind| !matches!(kind, SpanKind::Space | SpanKind::Comment);
+    let is_significant = |kind| !matches!(kind, SpanKind::Space | SpanKind::Comment);
     let spans = spans(text);
-    let Some(last) = spans.iter().rfind(|span| meaning(span.kind)) else { return Completeness::Empty };
+    let Some(last) = spans.iter().rfind(|span| is_significant(span.kind)) else { return Completeness::Empty };
     match parse_query(text, &Parameters::new()) {
-        Ok(_) => Completeness::Whole,
-        Err(_) if last.kind == SpanKind::Semicolon => Completeness::Wrong,
+        Ok(_) => Completeness::Complete,
+        Err(_) if last.kind == SpanKind::Semicolon => Completeness::Invalid,
         Err(error) if error.message().starts_with("found EOF") => Completeness::Unfinished,
         // An unterminated block comment.
         Err(_) if spans.last().is_some_and(|span| text[span.range.clone()].starts_with("/*")) => {
             Completeness::Unfinished
         }
-        Err(_) => Completeness::Wrong,
+        Err(_) => Completeness::Invalid,
     }
 }
 
 /// Adds the session's database and retention policy to every `SELECT` source that omits them, as `influx`
 /// does when a retention policy is selected. Other statements are left as typed, because formatting them
 /// would redact passwords. Fails with the parse error if the text is invalid.
-pub fn qualified(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
+pub fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
     parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
     let mut parts = Vec::new();
     for part in split(text) {
@@ -84,8 +84,8 @@ fn qualify(select: &mut SelectStatement, database: &str, retention_policy: &str)
 /// Returns the offending line with a caret under the error, if the message ends with a position such as `at
 /// line 1, char 8`.
 pub fn caret(text: &str, error: &str) -> Option<String> {
-    let place = &error[error.rfind(" at line ")? + 9..];
-    let (line, char) = place.split_once(", char ")?;
+    let position = &error[error.rfind(" at line ")? + 9..];
+    let (line, char) = position.split_once(", char ")?;
     let line = text.lines().nth(line.parse::<usize>().ok()?.checked_sub(1)?)?;
     let digits = char.trim_end_matches(|char: char| !char.is_ascii_digit());
     let at = digits.parse::<usize>().ok()?.saturating_sub(1).min(line.chars().count());
@@ -96,21 +96,22 @@ pub fn caret(text: &str, error: &str) -> Option<String> {
 
 /// Splits a script into shell commands and the runs of statements between them. A command is recognized only
 /// where a statement could begin.
-pub fn script_parts(text: &str, is_word: impl Fn(&str) -> bool) -> Vec<String> {
+pub fn script_parts(text: &str, is_command: impl Fn(&str) -> bool) -> Vec<String> {
     let mut parts = Vec::new();
     let mut pending = String::new();
     let mut rest = text;
     while !rest.is_empty() {
-        let may_begin = matches!(completeness(&pending), Completeness::Empty | Completeness::Whole)
-            || pending.trim_end().ends_with(';');
-        let (line, behind) = rest.split_at(end_of_line(rest));
-        if may_begin && is_word(line) {
+        let at_statement_start =
+            matches!(completeness(&pending), Completeness::Empty | Completeness::Complete)
+                || pending.trim_end().ends_with(';');
+        let (line, remainder) = rest.split_at(end_of_line(rest));
+        if at_statement_start && is_command(line) {
             if completeness(&pending) != Completeness::Empty {
                 parts.push(std::mem::take(&mut pending));
             }
             pending.clear();
             parts.push(line.trim_end_matches(['\r', '\n']).to_owned());
-            rest = behind;
+            rest = remainder;
         } else {
             let newline = rest.find('\n').map_or(rest.len(), |newline| newline + 1);
             pending.push_str(&rest[..newline]);
@@ -130,7 +131,7 @@ pub fn end_of_line(text: &str) -> usize {
     if !words::is_insert(&text[..first]) {
         return first;
     }
-    let mut scan = LineEnd::default();
+    let mut scan = LineEndScanner::default();
     let end = scan.find(text.as_bytes(), 0);
     if scan.is_quoted() { first } else { (end + 1).min(text.len()) }
 }
@@ -140,35 +141,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_statement_is_whole_when_it_can_be_parsed() {
+    fn statement_is_complete_when_it_parses() {
         for (text, want) in [
             ("", Completeness::Empty),
             ("  -- nothing", Completeness::Empty),
-            ("SHOW DATABASES", Completeness::Whole),
-            ("SELECT v FROM m;", Completeness::Whole),
+            ("SHOW DATABASES", Completeness::Complete),
+            ("SELECT v FROM m;", Completeness::Complete),
             ("SELECT v", Completeness::Unfinished),
             ("SELECT v\nFROM m WHERE", Completeness::Unfinished),
             ("SELECT v FROM m /* and", Completeness::Unfinished),
-            ("SELECT v;", Completeness::Wrong),
-            ("SELEC v FROM m", Completeness::Wrong),
+            ("SELECT v;", Completeness::Invalid),
+            ("SELEC v FROM m", Completeness::Invalid),
         ] {
             assert_eq!(completeness(text), want, "{text:?}");
         }
     }
 
     #[test]
-    fn sources_get_the_retention_policy_in_use() {
+    fn sources_get_the_selected_retention_policy() {
         assert_eq!(
-            qualified("select v from m, (select x from y) ; create user u with password 'p';", "d", "rp")
-                .unwrap(),
+            qualify_sources(
+                "select v from m, (select x from y) ; create user u with password 'p';",
+                "d",
+                "rp"
+            )
+            .unwrap(),
             "SELECT v FROM d.rp.m, (SELECT x FROM d.rp.y);\ncreate user u with password 'p'"
         );
-        assert_eq!(qualified("select v from other..m", "d", "rp").unwrap(), "SELECT v FROM other.rp.m");
-        assert!(qualified("select", "d", "rp").is_err());
+        assert_eq!(qualify_sources("select v from other..m", "d", "rp").unwrap(), "SELECT v FROM other.rp.m");
+        assert!(qualify_sources("select", "d", "rp").is_err());
     }
 
     #[test]
-    fn the_caret_stands_under_what_was_found() {
+    fn caret_points_at_the_error_position() {
         let text = "SELECT v\nFORM m";
         let error = "error parsing query: found FORM, expected FROM at line 2, char 1";
         assert_eq!(caret(text, error).unwrap(), "FORM m\n^");
@@ -178,19 +183,19 @@ mod tests {
     }
 
     #[test]
-    fn words_of_the_shell_divide_a_script() {
-        let is_word = |line: &str| line.starts_with("use ");
-        assert_eq!(script_parts("SHOW DATABASES\n", is_word), ["SHOW DATABASES\n"]);
+    fn shell_commands_split_a_script() {
+        let is_command = |line: &str| line.starts_with("use ");
+        assert_eq!(script_parts("SHOW DATABASES\n", is_command), ["SHOW DATABASES\n"]);
         assert_eq!(
-            script_parts("use d\nSELECT a,\n  b\nFROM m;\nSHOW USERS\nuse e\nSHOW SERIES", is_word),
+            script_parts("use d\nSELECT a,\n  b\nFROM m;\nSHOW USERS\nuse e\nSHOW SERIES", is_command),
             ["use d", "SELECT a,\n  b\nFROM m;\nSHOW USERS\n", "use e", "SHOW SERIES"]
         );
         assert_eq!(
-            script_parts("insert log s=\"a\n\nuse b\" 1\nuse d\n", |line| is_word(line)
+            script_parts("insert log s=\"a\n\nuse b\" 1\nuse d\n", |line| is_command(line)
                 || words::is_insert(line)),
             ["insert log s=\"a\n\nuse b\" 1", "use d"]
         );
         // A command name inside a statement is not a command.
-        assert_eq!(script_parts("SELECT a,\nuse \nFROM m", is_word), ["SELECT a,\nuse \nFROM m"]);
+        assert_eq!(script_parts("SELECT a,\nuse \nFROM m", is_command), ["SELECT a,\nuse \nFROM m"]);
     }
 }

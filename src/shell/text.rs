@@ -5,16 +5,18 @@
 
 use std::io::{self, Read};
 
-use tidemark_line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, utf16};
+use tidemark_line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, detect_utf16};
 
 /// Number of input bytes to transcode at a time.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Decodes the contents of a script file.
-pub fn read(mut bytes: Vec<u8>) -> Result<String, String> {
-    if let Some(order) = utf16(&bytes) {
+pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
+    if let Some(order) = detect_utf16(&bytes) {
         let mut text = Vec::new();
-        FromUtf16::new(bytes.as_slice(), order).read_to_end(&mut text).map_err(|error| error.to_string())?;
+        Utf16Reader::new(bytes.as_slice(), order)
+            .read_to_end(&mut text)
+            .map_err(|error| error.to_string())?;
         bytes = text;
     }
     if bytes.starts_with(BYTE_ORDER_MARK) {
@@ -30,15 +32,15 @@ pub fn read(mut bytes: Vec<u8>) -> Result<String, String> {
         let start = bytes[..at].iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
         let end =
             bytes[at..].iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |length| at + length);
-        not_utf8(number as u64, &bytes[start..end])
+        invalid_utf8_message(number as u64, &bytes[start..end])
     })
 }
 
 /// Returns the error message for a line that is not valid UTF-8.
-pub fn not_utf8(number: u64, line: &[u8]) -> String {
+pub fn invalid_utf8_message(number: u64, line: &[u8]) -> String {
     /// Maximum number of characters to quote from the line.
-    const SHOWN_MAX: usize = 60;
-    let text: String = String::from_utf8_lossy(line).chars().take(SHOWN_MAX).collect();
+    const PREVIEW_CHARS_MAX: usize = 60;
+    let text: String = String::from_utf8_lossy(line).chars().take(PREVIEW_CHARS_MAX).collect();
     format!(
         "line {number} is not UTF-8: {:?}; convert the file first, for example with \
          `iconv -f WINDOWS-1252 -t UTF-8`",
@@ -47,25 +49,25 @@ pub fn not_utf8(number: u64, line: &[u8]) -> String {
 }
 
 /// A reader that transcodes UTF-16 to UTF-8.
-pub struct FromUtf16<R> {
+pub struct Utf16Reader<R> {
     inner: R,
     order: Utf16,
     /// The bytes of an incomplete character at the end of the previous chunk.
     rest: Vec<u8>,
     text: Vec<u8>,
     /// Number of bytes of `text` already returned.
-    given: usize,
+    consumed: usize,
 }
 
-impl<R: Read> FromUtf16<R> {
+impl<R: Read> Utf16Reader<R> {
     pub fn new(inner: R, order: Utf16) -> Self {
-        Self { inner, order, rest: Vec::new(), text: Vec::new(), given: 0 }
+        Self { inner, order, rest: Vec::new(), text: Vec::new(), consumed: 0 }
     }
 
     /// Transcodes the next chunk. Returns `false` at the end of the input.
     fn convert(&mut self) -> io::Result<bool> {
         let mut bytes = std::mem::take(&mut self.rest);
-        let is_over = self.inner.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut bytes)? == 0;
+        let is_eof = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes)? == 0;
         let mut units: Vec<u16> = bytes
             .chunks_exact(2)
             .map(|pair| match self.order {
@@ -74,31 +76,31 @@ impl<R: Read> FromUtf16<R> {
             })
             .collect();
         // Hold back a high surrogate until the low surrogate arrives.
-        if !is_over && units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
+        if !is_eof && units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
             units.pop();
         }
         self.rest = bytes.split_off(2 * units.len());
-        let broken =
+        let invalid_data =
             || io::Error::new(io::ErrorKind::InvalidData, "the UTF-16 input is truncated or invalid");
-        if is_over && !self.rest.is_empty() {
-            return Err(broken());
+        if is_eof && !self.rest.is_empty() {
+            return Err(invalid_data());
         }
-        self.text = String::from_utf16(&units).map_err(|_| broken())?.into_bytes();
-        self.given = 0;
-        Ok(!is_over)
+        self.text = String::from_utf16(&units).map_err(|_| invalid_data())?.into_bytes();
+        self.consumed = 0;
+        Ok(!is_eof)
     }
 }
 
-impl<R: Read> Read for FromUtf16<R> {
+impl<R: Read> Read for Utf16Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.given == self.text.len() {
+        while self.consumed == self.text.len() {
             if !self.convert()? && self.text.is_empty() {
                 return Ok(0);
             }
         }
-        let count = buffer.len().min(self.text.len() - self.given);
-        buffer[..count].copy_from_slice(&self.text[self.given..self.given + count]);
-        self.given += count;
+        let count = buffer.len().min(self.text.len() - self.consumed);
+        buffer[..count].copy_from_slice(&self.text[self.consumed..self.consumed + count]);
+        self.consumed += count;
         Ok(count)
     }
 }
@@ -113,23 +115,23 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_the_same_in_every_encoding_that_says_which_it_is() {
+    fn supported_encodings_decode_to_the_same_text() {
         let text = "SHOW DATABASES -- é 😀\n".repeat(5_000);
-        assert_eq!(read(text.clone().into_bytes()).as_ref(), Ok(&text));
-        assert_eq!(read([BYTE_ORDER_MARK, text.as_bytes()].concat()).as_ref(), Ok(&text));
-        assert_eq!(read(text.replace('\n', "\r").into_bytes()).as_ref(), Ok(&text));
+        assert_eq!(decode(text.clone().into_bytes()).as_ref(), Ok(&text));
+        assert_eq!(decode([BYTE_ORDER_MARK, text.as_bytes()].concat()).as_ref(), Ok(&text));
+        assert_eq!(decode(text.replace('\n', "\r").into_bytes()).as_ref(), Ok(&text));
         for order in [Utf16::Little, Utf16::Big] {
-            assert_eq!(read(utf16_bytes(&text, order)).as_ref(), Ok(&text));
-            assert_eq!(read(utf16_bytes(&format!("\u{feff}{text}"), order)).as_ref(), Ok(&text));
-            let mut cut = utf16_bytes("use d", order);
-            cut.pop();
-            assert!(read(cut).unwrap_err().contains("truncated"));
+            assert_eq!(decode(utf16_bytes(&text, order)).as_ref(), Ok(&text));
+            assert_eq!(decode(utf16_bytes(&format!("\u{feff}{text}"), order)).as_ref(), Ok(&text));
+            let mut truncated = utf16_bytes("use d", order);
+            truncated.pop();
+            assert!(decode(truncated).unwrap_err().contains("truncated"));
         }
     }
 
     #[test]
-    fn bytes_that_are_no_utf8_are_told_by_their_line() {
-        let told = read(b"use d\r\nselect Z\xfcrich\r\n".to_vec()).unwrap_err();
-        assert!(told.starts_with("line 2 is not UTF-8: \"select Z\u{fffd}rich\"; convert"), "{told}");
+    fn invalid_utf8_is_reported_with_its_line_number() {
+        let error = decode(b"use d\r\nselect Z\xfcrich\r\n".to_vec()).unwrap_err();
+        assert!(error.starts_with("line 2 is not UTF-8: \"select Z\u{fffd}rich\"; convert"), "{error}");
     }
 }

@@ -20,7 +20,7 @@ pub async fn propose(environment: &impl Environment, command: Command) -> Result
 }
 
 /// Proposes a command, then removes any shards that it dropped.
-pub async fn drop_things(environment: &impl Environment, command: Command) -> Result<()> {
+pub async fn propose_drop(environment: &impl Environment, command: Command) -> Result<()> {
     let outcome = environment.propose(command).await?;
     if outcome.dropped_shards.is_empty() {
         return Ok(());
@@ -31,7 +31,7 @@ pub async fn drop_things(environment: &impl Environment, command: Command) -> Re
 /// Removes a node from the cluster. Fails if the node is running, because it would keep serving its local
 /// data to clients.
 pub async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
-    if environment.meta().node(id).is_some() && !environment.is_away(id) {
+    if environment.meta().node(id).is_some() && !environment.is_down(id) {
         return Err(QueryError::statement(format!("server {id} is running: stop it first")));
     }
     environment.propose(Command::RemoveNode { id }).await?;
@@ -44,7 +44,7 @@ fn replicas(count: u64) -> u32 {
 }
 
 /// Maps a shard duration of 0 to `None`, which lets the meta store choose it.
-fn chosen(shard_duration: i64) -> Option<i64> {
+fn explicit_shard_duration(shard_duration: i64) -> Option<i64> {
     (shard_duration != 0).then_some(shard_duration)
 }
 
@@ -53,7 +53,7 @@ pub async fn create_database(environment: &impl Environment, create: &CreateData
         name: policy.name.clone().unwrap_or_default(),
         duration: policy.duration,
         replica_n: policy.replication.map(replicas),
-        shard_group_duration: chosen(policy.shard_duration),
+        shard_group_duration: explicit_shard_duration(policy.shard_duration),
     });
     let autocreate = environment.retention_autocreate();
     propose(environment, Command::CreateDatabase { name: create.name.clone(), spec, autocreate }).await
@@ -67,7 +67,7 @@ pub async fn create_retention_policy(
         name: create.name.clone(),
         duration: Some(create.duration),
         replica_n: Some(replicas(create.replication)),
-        shard_group_duration: chosen(create.shard_duration),
+        shard_group_duration: explicit_shard_duration(create.shard_duration),
     };
     let database = create.database.clone();
     propose(environment, Command::CreateRetentionPolicy { database, spec, make_default: create.default })

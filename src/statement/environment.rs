@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use tidemark_config::Config;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_meta::{Command, Data, DeleteTarget, MetaError, Outcome};
+use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
-use tidemark_query::show::meta::NodesNow;
+use tidemark_query::show::meta::ClusterStatus;
 
 use super::Environment;
-use super::cluster_queries::{Queries, Rejects, Running};
+use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
 use crate::auth::password;
 use crate::cores::Cores;
@@ -22,7 +22,7 @@ use crate::stats;
 pub struct NodeEnvironment {
     cores: Cores,
     deletes: Deletes,
-    queries: Queries,
+    queries: ClusterQueries,
     config: Rc<Config>,
     started_ns: i64,
 }
@@ -30,16 +30,16 @@ pub struct NodeEnvironment {
 impl NodeEnvironment {
     pub fn new(cores: Cores, deletes: Deletes, peers: Peers, config: Rc<Config>) -> Self {
         let started_ns = cores.runtime().wall_ns();
-        Self { deletes, queries: Queries::new(cores.clone(), peers), cores, config, started_ns }
+        Self { deletes, queries: ClusterQueries::new(cores.clone(), peers), cores, config, started_ns }
     }
 }
 
-fn busy() -> QueryError {
+fn hasher_busy_error() -> QueryError {
     QueryError::statement("too many passwords are being hashed, try again")
 }
 
 impl Environment for NodeEnvironment {
-    fn meta(&self) -> Arc<Data> {
+    fn meta(&self) -> Arc<ClusterMeta> {
         self.cores.view().current()
     }
 
@@ -57,19 +57,23 @@ impl Environment for NodeEnvironment {
         salt[..8].copy_from_slice(&runtime.random().to_le_bytes());
         salt[8..].copy_from_slice(&runtime.random().to_le_bytes());
         let hashed = runtime.offload(move || password::hash(&text, salt)).await;
-        hashed.ok_or_else(busy)?.map_err(QueryError::statement)
+        hashed.ok_or_else(hasher_busy_error)?.map_err(QueryError::statement)
     }
 
     async fn verify_password(&self, text: String, hash: String) -> Result<bool> {
-        self.cores.runtime().offload(move || password::verify(&text, &hash)).await.ok_or_else(busy)
+        self.cores
+            .runtime()
+            .offload(move || password::verify(&text, &hash))
+            .await
+            .ok_or_else(hasher_busy_error)
     }
 
     async fn delete(&self, target: DeleteTarget) -> Result<()> {
         self.deletes.run(target).await
     }
 
-    fn is_away(&self, node: NodeId) -> bool {
-        self.queries.is_away(node)
+    fn is_down(&self, node: NodeId) -> bool {
+        self.queries.is_down(node)
     }
 
     /// Does nothing, because the core that committed the command has already notified the owners.
@@ -77,24 +81,24 @@ impl Environment for NodeEnvironment {
         Ok(())
     }
 
-    async fn nodes_now(&self) -> NodesNow {
-        let (lag, now_ns) = (self.cores.lag(), self.cores.runtime().monotonic_ns());
-        let silent = lag.silent.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
+    async fn cluster_status(&self) -> ClusterStatus {
+        let (lag, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
+        let silent = lag.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
         let clock = self.cores.version().0;
         let lacking = lag
-            .lacking
+            .oldest_missing
             .iter()
-            .map(|(node, since)| (*node, clock.saturating_sub(lag.mark.max(*since))))
+            .map(|(node, since)| (*node, clock.saturating_sub(lag.watermark.max(*since))))
             .collect();
-        NodesNow {
-            lacking,
+        ClusterStatus {
+            lag_ns: lacking,
             leader: self.cores.leader().await,
             behind: lag.behind.clone(),
-            silent: silent.collect(),
+            unreachable: silent.collect(),
         }
     }
 
-    async fn running_queries(&self) -> Result<Running> {
+    async fn running_queries(&self) -> Result<RunningQueries> {
         self.queries.list(&self.meta()).await
     }
 
@@ -103,14 +107,15 @@ impl Environment for NodeEnvironment {
     }
 
     async fn kill_query(&self, id: u64, host: Option<&str>) -> Result<()> {
-        let own = [self.config.http.bind_address.as_str(), self.config.hostname.as_str(), "localhost"];
-        self.queries.kill(&self.meta(), &own, id, host).await
+        let local_names =
+            [self.config.http.bind_address.as_str(), self.config.hostname.as_str(), "localhost"];
+        self.queries.kill(&self.meta(), &local_names, id, host).await
     }
 
     async fn statistics(&self, module: Option<&str>) -> Result<Vec<Series>> {
-        let cores = stats::of_all_cores(&self.cores).await;
+        let cores = stats::collect_core_stats(&self.cores).await;
         let mut all = stats::statistics(&cores, &self.config);
-        all.extend(stats::tagged(&self.cores).await);
+        all.extend(stats::collect_tagged(&self.cores).await);
         if module.is_none_or(|module| stats::shards::NAMES.contains(&module)) {
             all.extend(stats::shards::statistics(&self.cores, &self.config).await);
         }
@@ -161,8 +166,8 @@ impl Environment for NodeEnvironment {
             ),
         ];
         let meta = self.meta();
-        let chosen = all.into_iter().filter(|(name, _)| module.is_none_or(|module| module == *name));
-        let series = chosen.map(|(name, values)| {
+        let selected = all.into_iter().filter(|(name, _)| module.is_none_or(|module| module == *name));
+        let series = selected.map(|(name, values)| {
             let columns: Vec<&str> = values.iter().map(|(column, _)| *column).collect();
             let row = values.iter().map(|(_, cell)| cell.clone()).collect();
             Series::from_rows(name.as_bytes(), &columns, vec![row])
@@ -179,14 +184,14 @@ impl Environment for NodeEnvironment {
 /// The SHOW DIAGNOSTICS module that reports the progress of continuous queries.
 const CONTINUOUS_QUERIES: &str = "continuous_queries";
 
-fn continuous_queries(meta: &Data) -> Series {
+fn continuous_queries(meta: &ClusterMeta) -> Series {
     let rows = meta.continuous_query_runs.iter().map(|run| {
         let database = meta.database_by_id(run.database).map_or("", |database| &database.name);
         vec![
             Cell::text(database),
             Cell::text(run.name.as_str()),
             if run.last_run == i64::MIN { Cell::Null } else { Cell::Time(run.last_run) },
-            Cell::Integer(run.due_again.len() as i64),
+            Cell::Integer(run.recompute.len() as i64),
             Cell::text(run.error.as_str()),
         ]
     });

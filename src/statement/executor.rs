@@ -15,7 +15,7 @@ use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{SelectStatement, Statement};
 use tidemark_meta::UserInfo;
 use tidemark_query::Limits;
-use tidemark_query::control::{Control, End};
+use tidemark_query::control::{CancelReason, Control};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::ResultSink;
 use tidemark_runtime::{LocalFuture, Priority};
@@ -23,31 +23,31 @@ use tidemark_runtime::{LocalFuture, Priority};
 use super::delete::coordinator::Deletes;
 use super::environment::NodeEnvironment;
 use super::node_status::Reports;
-use super::statistics::{Run, Statistics};
+use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};
-use crate::cluster::{Answer, Call, Nodes};
-use crate::cores::counters::{self, Active};
+use crate::cluster::{Nodes, Responder, RpcMethod};
+use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
 use crate::read::FanOut;
 use crate::read::remote::Peers;
-use crate::read::tracker::{Standing, Tracker};
-use crate::write::{Owners, Writer};
+use crate::read::tracker::{AdmissionClass, Tracker};
+use crate::write::{WriteBackend, Writer};
 
 /// One query may hold the core's query pool divided by this value.
 const QUERY_POOL_SHARE: u64 = 2;
 
 /// The warning for a query that read a shard whose owners were all down and have not caught up yet.
-const MAY_LACK_ROWS: &str = "recently written rows may be missing: no replica has caught up yet";
+const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// Maximum length of a statement in query listings and logs.
-const SHOWN_BYTES_MAX: usize = 16 << 10;
+const DISPLAY_BYTES_MAX: usize = 16 << 10;
 
 /// Length of the statement prefix by which statistics are grouped.
-const COUNTED_BYTES_MAX: usize = 1 << 10;
+const STATS_KEY_BYTES_MAX: usize = 1 << 10;
 
 /// Settings that apply to all statements of a request.
 #[derive(Debug, Clone, Default)]
-pub struct Asked {
+pub struct RequestContext {
     /// The default database. Execution sees the defaults only through [`RequestContext::resolve`].
     pub database: String,
     pub retention_policy: String,
@@ -57,10 +57,10 @@ pub struct Asked {
     pub read_only: bool,
     /// Monotonic arrival time of the request, whose statements share one `query-timeout`. If `None`, each
     /// statement gets the full timeout.
-    pub since_ns: Option<u64>,
+    pub received_ns: Option<u64>,
 }
 
-impl Asked {
+impl RequestContext {
     /// Resolves a statement of this request, for both authorization and execution.
     pub fn resolve(&self, statement: Statement) -> ResolvedStatement {
         ResolvedStatement::new(statement, &self.database, &self.retention_policy)
@@ -77,7 +77,7 @@ struct Inner {
     deletes: Deletes,
     source: FanOut,
     environment: NodeEnvironment,
-    writer: Rc<Writer<Owners>>,
+    writer: Rc<Writer<WriteBackend>>,
     tracker: Tracker,
     statistics: Statistics,
     reports: Reports,
@@ -89,19 +89,19 @@ struct Inner {
 }
 
 /// Runs `run` until it completes or the query is canceled.
-async fn until_ended(control: &Control, run: impl Future<Output = Result<()>>) -> Result<()> {
-    futures_lite::future::or(run, async { Err(control.ended().await) }).await
+async fn until_canceled(control: &Control, run: impl Future<Output = Result<()>>) -> Result<()> {
+    futures_lite::future::or(run, async { Err(control.canceled().await) }).await
 }
 
 /// Awaits `run`, and calls `callback` the first time that it is pending. Short queries never are.
-async fn at_first_wait<T>(run: impl Future<Output = T>, first: impl FnOnce()) -> T {
-    let (mut run, mut first) = (pin!(run), Some(first));
+async fn on_first_pending<T>(run: impl Future<Output = T>, callback: impl FnOnce()) -> T {
+    let (mut run, mut callback) = (pin!(run), Some(callback));
     poll_fn(move |cx| {
         let polled = run.as_mut().poll(cx);
         if polled.is_pending()
-            && let Some(first) = first.take()
+            && let Some(callback) = callback.take()
         {
-            first();
+            callback();
         }
         polled
     })
@@ -109,13 +109,13 @@ async fn at_first_wait<T>(run: impl Future<Output = T>, first: impl FnOnce()) ->
 }
 
 /// Returns how much of the request's timeout remains for a statement that starts now.
-fn time_left(most: Duration, since_ns: Option<u64>, now_ns: u64) -> Duration {
-    let spent_ns = since_ns.map_or(0, |since| now_ns.saturating_sub(since));
-    most.saturating_sub(Duration::from_nanos(spent_ns))
+fn time_left(timeout: Duration, received_ns: Option<u64>, now_ns: u64) -> Duration {
+    let spent_ns = received_ns.map_or(0, |since| now_ns.saturating_sub(since));
+    timeout.saturating_sub(Duration::from_nanos(spent_ns))
 }
 
 /// Returns whether a statement modifies data or metadata. Such statements produce a warning in GET requests.
-pub fn is_change(statement: &Statement) -> bool {
+pub fn is_mutation(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(select) => select.target.is_some(),
@@ -158,11 +158,16 @@ pub fn has_secret(statement: &Statement) -> bool {
 
 impl Executor {
     /// Creates an executor. `query_bytes` is the size of the core's query memory pool.
-    pub fn new(cores: Cores, config: &Rc<Config>, writer: Rc<Writer<Owners>>, query_bytes: u64) -> Self {
+    pub fn new(
+        cores: Cores,
+        config: &Rc<Config>,
+        writer: Rc<Writer<WriteBackend>>,
+        query_bytes: u64,
+    ) -> Self {
         let coordinator = &config.coordinator;
         let peers = Peers::default();
         let deletes = Deletes::new(cores.clone(), peers.clone());
-        let some = |duration: tidemark_config::Duration| (!duration.is_zero()).then(|| duration.std());
+        let non_zero = |duration: tidemark_config::Duration| (!duration.is_zero()).then(|| duration.std());
         Self(Rc::new(Inner {
             source: FanOut::new(cores.clone(), peers.clone()),
             environment: NodeEnvironment::new(
@@ -187,8 +192,8 @@ impl Executor {
                 points_max: coordinator.max_select_point,
                 budget_bytes: query_bytes / QUERY_POOL_SHARE,
             },
-            timeout: some(coordinator.query_timeout),
-            log_after: some(coordinator.log_queries_after),
+            timeout: non_zero(coordinator.query_timeout),
+            log_after: non_zero(coordinator.log_queries_after),
             log_timeouts: coordinator.log_timedout_queries,
             log_kills: coordinator.termination_query_log,
             cores,
@@ -218,7 +223,7 @@ impl Executor {
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
         self.0.peers.join(nodes);
         if self.0.cores.this() == 0 {
-            self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().watch());
+            self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().close_abandoned());
         }
     }
 
@@ -228,27 +233,32 @@ impl Executor {
     }
 
     /// Notifies the executor that this core has newer cluster metadata.
-    pub fn catalogue_changed(&self) {
+    pub fn meta_changed(&self) {
         if self.0.cores.this() == 0 {
-            self.0.deletes.follow();
+            self.0.deletes.spawn_catch_up();
         }
     }
 
-    /// Handles an RPC for this node's data ([`Call::Scan`], [`Call::Catalog`], [`Call::Delete`]) or running
+    /// Handles an RPC for this node's data ([`Call::Scan`], [`Call::Schema`], [`Call::Delete`]) or running
     /// queries ([`Call::Core`]). Dropping the future cancels the work, except for a delete.
-    pub fn serve(&self, call: Call, body: Vec<u8>, mut answer: Box<dyn Answer>) -> LocalFuture<()> {
+    pub fn serve(
+        &self,
+        call: RpcMethod,
+        body: Vec<u8>,
+        mut responder: Box<dyn Responder>,
+    ) -> LocalFuture<()> {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let sent = match call {
-                Call::Core => match cluster_queries::serve(&inner.cores, &body).await {
-                    Some(bytes) => answer.send(bytes).await,
+                RpcMethod::Core => match cluster_queries::serve(&inner.cores, &body).await {
+                    Some(bytes) => responder.send(bytes).await,
                     None => {
-                        answer.unsupported();
+                        responder.unsupported();
                         Ok(())
                     }
                 },
-                Call::Delete => inner.deletes.serve(&body, &mut *answer).await,
-                _ => inner.source.serve(call, &body, &mut *answer).await,
+                RpcMethod::Delete => inner.deletes.serve(&body, &mut *responder).await,
+                _ => inner.source.serve(call, &body, &mut *responder).await,
             };
             // A failed send means that the caller is no longer waiting.
             let _ = sent;
@@ -260,76 +270,76 @@ impl Executor {
     pub async fn execute<S: ResultSink>(
         &self,
         resolved: &ResolvedStatement,
-        asked: &Asked,
+        request: &RequestContext,
         sink: &mut S,
     ) -> Result<()> {
-        let (inner, statement) = (&*self.0, resolved.written());
+        let (inner, statement) = (&*self.0, resolved.original());
         let runtime = inner.cores.runtime();
         let control = Control::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
-        let standing = match statement {
-            Statement::ShowQueries | Statement::KillQuery { .. } => Standing::Free,
-            _ if asked.user.as_ref().is_some_and(|user| user.admin) => Standing::Administrator,
-            _ => Standing::Usual,
+        let admission = match statement {
+            Statement::ShowQueries | Statement::KillQuery { .. } => AdmissionClass::Exempt,
+            _ if request.user.as_ref().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
+            _ => AdmissionClass::Normal,
         };
-        let tracked = inner.tracker.begin(&asked.database, control.clone(), started_ns, standing)?;
-        if standing == Standing::Free {
+        let tracked = inner.tracker.begin(&request.database, control.clone(), started_ns, admission)?;
+        if admission == AdmissionClass::Exempt {
             // Set the text now, because SHOW QUERIES lists itself.
-            tracked.name(shown(statement));
+            tracked.set_text(display_text(statement));
         }
         let counters = inner.cores.counters();
         counters::add(&counters.queries_executed, 1);
-        let _active = Active::new(&counters.queries_active_now);
+        let _active = GaugeGuard::new(&counters.queries_active_now);
 
-        if asked.read_only && is_change(statement) {
+        if request.read_only && is_mutation(statement) {
             let warning = format!(
                 "deprecated use of '{statement}' in a read only context, please use a POST request instead"
             );
             sink.message("warning", &warning).await?;
         }
         let cores = inner.cores.for_statement();
-        let source = inner.source.through(cores.clone());
-        let run = self.run_up_to_date(resolved, asked.user.as_ref(), control.clone(), &source, sink);
-        let time = async {
-            if let Some(most) = inner.timeout {
-                runtime.sleep(time_left(most, asked.since_ns, started_ns)).await;
-                control.end(End::Timeout);
+        let source = inner.source.for_statement(cores.clone());
+        let run = self.run_with_meta_retry(resolved, request.user.as_ref(), control.clone(), &source, sink);
+        let deadline = async {
+            if let Some(timeout) = inner.timeout {
+                runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;
+                control.cancel(CancelReason::Timeout);
             }
             std::future::pending().await
         };
-        let run = futures_lite::future::or(until_ended(&control, run), time);
-        let mut result = at_first_wait(run, || tracked.name(shown(statement))).await;
-        if result.is_ok() && source.may_lack_rows() {
-            result = sink.message("warning", MAY_LACK_ROWS).await;
+        let run = futures_lite::future::or(until_canceled(&control, run), deadline);
+        let mut result = on_first_pending(run, || tracked.set_text(display_text(statement))).await;
+        if result.is_ok() && source.may_be_incomplete() {
+            result = sink.message("warning", MISSING_ROWS_WARNING).await;
         }
         // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
-        cores.cancelled_are_over().await;
+        cores.wait_for_cancelled().await;
         let took_ns = runtime.monotonic_ns() - started_ns;
         counters::add(&counters.query_duration_ns, took_ns);
         counters::add(&counters.query_memory_bytes, control.peak_bytes());
         counters::add(&counters.queries_finished, 1);
-        if standing != Standing::Free {
+        if admission != AdmissionClass::Exempt {
             let (memory_bytes, is_failed) = (control.peak_bytes(), result.is_err());
             let ended_ms = runtime.wall_ns() / 1_000_000;
-            let text = beginning(statement, COUNTED_BYTES_MAX);
-            let retention_policy = &asked.retention_policy;
-            let run = Run { retention_policy, took_ns, memory_bytes, is_failed, ended_ms };
-            let example = || (!has_secret(statement)).then(|| shown(statement));
-            inner.statistics.note(&asked.database, &text, &run, example);
+            let text = truncated_text(statement, STATS_KEY_BYTES_MAX);
+            let retention_policy = &request.retention_policy;
+            let run = Execution { retention_policy, took_ns, memory_bytes, is_failed, ended_ms };
+            let example = || (!has_secret(statement)).then(|| display_text(statement));
+            inner.statistics.record(&request.database, &text, &run, example);
         }
         if inner.log_after.is_some_and(|after| took_ns > after.as_nanos() as u64) {
             let (took_ms, memory_bytes) = (took_ns / 1_000_000, control.peak_bytes());
-            let query = shown(statement);
-            tracing::warn!(%query, database = %asked.database, took_ms, memory_bytes, "slow query");
+            let query = display_text(statement);
+            tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
         }
         match &result {
             Err(QueryError::Timeout) if inner.log_timeouts => {
-                let query = shown(statement);
-                tracing::warn!(%query, database = %asked.database, "query timed out");
+                let query = display_text(statement);
+                tracing::warn!(%query, database = %request.database, "query timed out");
             }
             Err(QueryError::Killed) if inner.log_kills => {
-                let query = shown(statement);
-                tracing::info!(%query, database = %asked.database, "query was killed");
+                let query = display_text(statement);
+                tracing::info!(%query, database = %request.database, "query was killed");
             }
             _ => {}
         }
@@ -338,7 +348,7 @@ impl Executor {
 
     /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
     /// it changed, so that stale metadata never causes that error.
-    async fn run_up_to_date<S: ResultSink>(
+    async fn run_with_meta_retry<S: ResultSink>(
         &self,
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
@@ -346,11 +356,11 @@ impl Executor {
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
-        let known = self.0.cores.view().current().index;
+        let index_before = self.0.cores.view().current().index;
         match self.run(statement, user, control.clone(), source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
-                match self.0.cores.view().current().index > known {
+                match self.0.cores.view().current().index > index_before {
                     true => self.run(statement, user, control, source, sink).await,
                     false => Err(error),
                 }
@@ -380,7 +390,7 @@ impl Executor {
                     user: user.cloned(),
                     now: inner.cores.runtime().wall_ns(),
                     budget_bytes: inner.limits.budget_bytes,
-                    pace: Default::default(),
+                    yield_budget: Default::default(),
                 };
                 super::execute(statement, &context, source, &inner.environment, sink).await
             }
@@ -410,30 +420,30 @@ impl Executor {
 }
 
 /// Formats a statement for listings and logs, without passwords and truncated if it is long.
-fn shown(statement: &Statement) -> String {
-    beginning(statement, SHOWN_BYTES_MAX)
+fn display_text(statement: &Statement) -> String {
+    truncated_text(statement, DISPLAY_BYTES_MAX)
 }
 
-fn beginning(statement: &Statement, bytes_max: usize) -> String {
-    let mut text = Beginning { text: String::new(), bytes_max };
+fn truncated_text(statement: &Statement, bytes_max: usize) -> String {
+    let mut text = TruncatingWriter { text: String::new(), bytes_max };
     // The writer returns an error to stop formatting at the limit.
     let _ = write!(text, "{statement}");
     text.text
 }
 
-struct Beginning {
+struct TruncatingWriter {
     text: String,
     bytes_max: usize,
 }
 
-impl fmt::Write for Beginning {
+impl fmt::Write for TruncatingWriter {
     fn write_str(&mut self, more: &str) -> fmt::Result {
-        let room = self.bytes_max - self.text.len();
-        if more.len() <= room {
+        let remaining = self.bytes_max - self.text.len();
+        if more.len() <= remaining {
             self.text.push_str(more);
             return Ok(());
         }
-        self.text.push_str(&more[..more.floor_char_boundary(room)]);
+        self.text.push_str(&more[..more.floor_char_boundary(remaining)]);
         self.text.push('…');
         Err(fmt::Error)
     }
@@ -446,20 +456,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_long_statement_its_beginning_is_shown() {
-        let shown_of = |text: &str| shown(&tidemark_influxql::parse_statement(text).unwrap());
-        assert_eq!(shown_of("select  v from m"), "SELECT v FROM m");
+    fn long_statement_is_truncated_for_display() {
+        let display = |text: &str| display_text(&tidemark_influxql::parse_statement(text).unwrap());
+        assert_eq!(display("select  v from m"), "SELECT v FROM m");
         for name in ["x", "é"] {
-            let long = shown_of(&format!("SELECT \"{}\" FROM m", name.repeat(SHOWN_BYTES_MAX)));
+            let long = display(&format!("SELECT \"{}\" FROM m", name.repeat(DISPLAY_BYTES_MAX)));
             assert!(long.starts_with("SELECT ") && long.ends_with(&format!("{name}…")), "{name}");
-            assert!((SHOWN_BYTES_MAX - 1..=SHOWN_BYTES_MAX + 3).contains(&long.len()), "{}", long.len());
+            assert!((DISPLAY_BYTES_MAX - 1..=DISPLAY_BYTES_MAX + 3).contains(&long.len()), "{}", long.len());
         }
     }
 
     #[test]
-    fn statements_of_a_request_share_its_time() {
-        let most = Duration::from_nanos(100);
-        let left = |since, now| time_left(most, since, now).as_nanos();
+    fn statements_share_the_request_timeout() {
+        let timeout = Duration::from_nanos(100);
+        let left = |since, now| time_left(timeout, since, now).as_nanos();
         assert_eq!(left(Some(1_000), 1_000), 100);
         assert_eq!(left(Some(1_000), 1_030), 70);
         assert_eq!(left(Some(1_000), 1_100), 0);
@@ -469,16 +479,16 @@ mod tests {
     }
 
     #[test]
-    fn an_end_from_outside_is_the_answer_of_what_still_runs() {
-        let ended = |is_done: bool, end: Option<End>| {
+    fn cancellation_fails_only_unfinished_queries() {
+        let outcome = |is_done: bool, reason: Option<CancelReason>| {
             let control = Control::new(Limits::default());
-            end.into_iter().for_each(|end| control.end(end));
+            reason.into_iter().for_each(|reason| control.cancel(reason));
             let run = async move { if is_done { Ok(()) } else { std::future::pending().await } };
-            block_on(until_ended(&control, run))
+            block_on(until_canceled(&control, run))
         };
-        assert_eq!(ended(true, None), Ok(()));
-        assert_eq!(ended(true, Some(End::Killed)), Ok(()), "the query had already finished");
-        assert_eq!(ended(false, Some(End::Killed)), Err(QueryError::Killed));
-        assert_eq!(ended(false, Some(End::Timeout)), Err(QueryError::Timeout));
+        assert_eq!(outcome(true, None), Ok(()));
+        assert_eq!(outcome(true, Some(CancelReason::Killed)), Ok(()), "the query had already finished");
+        assert_eq!(outcome(false, Some(CancelReason::Killed)), Err(QueryError::Killed));
+        assert_eq!(outcome(false, Some(CancelReason::Timeout)), Err(QueryError::Timeout));
     }
 }

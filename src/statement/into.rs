@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use tidemark_engine::model::Value;
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::points::{Points, Series};
 use tidemark_query::error::QueryError;
@@ -11,26 +11,26 @@ use tidemark_query::into::{PointRows, PointWriter};
 
 use super::Result;
 use crate::cores::Cores;
-use crate::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
+use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.
 pub struct IntoWriter<'a> {
-    writer: &'a Rc<Writer<Owners>>,
+    writer: &'a Rc<Writer<WriteBackend>>,
     cores: &'a Cores,
-    pace: Pace,
+    yield_budget: YieldBudget,
 }
 
 /// Approximate CPU cost of one field of a row, in nanoseconds.
 const FIELD_NS: u64 = 50;
 
 impl<'a> IntoWriter<'a> {
-    pub fn new(writer: &'a Rc<Writer<Owners>>, cores: &'a Cores) -> Self {
-        Self { writer, cores, pace: Pace::new() }
+    pub fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores) -> Self {
+        Self { writer, cores, yield_budget: YieldBudget::new() }
     }
 }
 
 /// Adds a point with the row's storable values. Adds nothing if the row has none.
-fn add(points: &mut Points, series: Series, rows: &PointRows<'_>, row: usize) {
+fn add_row(points: &mut Points, series: Series, rows: &PointRows<'_>, row: usize) {
     let values = rows.fields.iter().zip(rows.columns).filter_map(|(name, column)| {
         let value = column.get(row)?;
         let is_storable = !matches!(value, Value::Float(float) if !float.is_finite());
@@ -45,12 +45,12 @@ impl PointWriter for IntoWriter<'_> {
         let tags = rows.tags.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
         let series = points.series(rows.measurement, tags);
         for row in 0..rows.times.len() {
-            add(&mut points, series, &rows, row);
-            self.pace.spent(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
+            add_row(&mut points, series, &rows, row);
+            self.yield_budget.consume(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
         }
         let request = WriteRequest {
-            database: &rows.place.database,
-            retention_policy: &rows.place.retention_policy,
+            database: &rows.target.database,
+            retention_policy: &rows.target.retention_policy,
             precision: Precision::Nanosecond,
             consistency: Consistency::Reachable,
             now: self.cores.runtime().wall_ns(),

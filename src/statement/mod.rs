@@ -22,16 +22,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
-use tidemark_meta::{Command, Data, DeleteTarget, MetaError, Outcome, Privilege, UserInfo};
+use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome, Privilege, UserInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Series};
-use tidemark_query::show::meta::NodesNow;
+use tidemark_query::show::meta::ClusterStatus;
 use tidemark_query::{DataSource, show};
 
-use cluster_queries::{Rejects, Running};
+use cluster_queries::{Rejects, RunningQueries};
 
 /// Per-request state for executing statements.
 #[derive(Debug, Clone)]
@@ -43,29 +43,29 @@ pub struct Context {
     /// Bytes of memory one statement may hold on each core.
     pub budget_bytes: u64,
     /// The yield budget for iterating over long lists.
-    pub pace: Rc<Pace>,
+    pub yield_budget: Rc<YieldBudget>,
 }
 
 impl Context {
-    fn request<'a>(&'a self, statement: &'a ResolvedStatement) -> show::Request<'a> {
-        show::Request {
+    fn request<'a>(&'a self, statement: &'a ResolvedStatement) -> show::ShowContext<'a> {
+        show::ShowContext {
             database: statement.database(),
             retention_policy: statement.retention_policy(),
             now: self.now,
             budget_bytes: self.budget_bytes,
-            pace: &self.pace,
+            budget: &self.yield_budget,
         }
     }
 
     fn may_read(&self, database: &str) -> bool {
-        self.user.as_ref().is_none_or(|user| user.may(Privilege::Read, database))
+        self.user.as_ref().is_none_or(|user| user.is_authorized(Privilege::Read, database))
     }
 }
 
 /// The server operations that statements depend on.
 pub trait Environment {
     /// Returns this core's latest cluster metadata.
-    fn meta(&self) -> Arc<Data>;
+    fn meta(&self) -> Arc<ClusterMeta>;
 
     /// Returns whether new databases get a default retention policy automatically.
     fn retention_autocreate(&self) -> bool;
@@ -85,16 +85,16 @@ pub trait Environment {
     async fn delete(&self, target: DeleteTarget) -> Result<()>;
 
     /// Returns whether a node is unreachable.
-    fn is_away(&self, node: NodeId) -> bool;
+    fn is_down(&self, node: NodeId) -> bool;
 
     /// Removes shards that were dropped from the metadata from their owners.
     async fn remove_shards(&self, shards: Vec<(ShardGroupId, ShardId)>) -> Result<()>;
 
     /// Returns the live node status that is not part of the metadata.
-    async fn nodes_now(&self) -> NodesNow;
+    async fn cluster_status(&self) -> ClusterStatus;
 
     /// Lists the running queries of all nodes.
-    async fn running_queries(&self) -> Result<Running>;
+    async fn running_queries(&self) -> Result<RunningQueries>;
 
     /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
     async fn rejects(&self, database: &str) -> Result<Rejects>;
@@ -126,13 +126,13 @@ pub async fn execute(
 
         Statement::CreateDatabase(create) => ddl::create_database(environment, create).await,
         Statement::DropDatabase { name } => {
-            ddl::drop_things(environment, Command::DropDatabase { name: name.clone() }).await
+            ddl::propose_drop(environment, Command::DropDatabase { name: name.clone() }).await
         }
         Statement::CreateRetentionPolicy(create) => ddl::create_retention_policy(environment, create).await,
         Statement::AlterRetentionPolicy(alter) => ddl::alter_retention_policy(environment, alter).await,
         Statement::DropRetentionPolicy { name, database } => {
             let command = Command::DropRetentionPolicy { database: database.clone(), name: name.clone() };
-            ddl::drop_things(environment, command).await
+            ddl::propose_drop(environment, command).await
         }
         Statement::CreateContinuousQuery(create) => ddl::create_continuous_query(environment, create).await,
         Statement::DropContinuousQuery { name, database } => {
@@ -156,7 +156,7 @@ pub async fn execute(
         }
         Statement::SetPassword { name, password } => user::set_password(environment, name, password).await,
         Statement::Grant { privilege, database, user } => {
-            user::set_privilege(environment, user, database, user::granted(*privilege)).await
+            user::set_privilege(environment, user, database, user::to_meta_privilege(*privilege)).await
         }
         Statement::Revoke { privilege, database, user } => {
             user::revoke(environment, user, database, *privilege).await
@@ -170,7 +170,7 @@ pub async fn execute(
         }
         Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
         Statement::DropShard { id } => {
-            ddl::drop_things(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
+            ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
         }
         Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id)).await,
 
@@ -200,14 +200,14 @@ pub async fn execute(
         Statement::ShowShards => show::meta::shards(&meta, sink).await,
         Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
         Statement::ShowReplication => {
-            show::meta::replication(&meta, &environment.nodes_now().await, sink).await
+            show::meta::replication(&meta, &environment.cluster_status().await, sink).await
         }
-        Statement::ShowServers => show::meta::servers(&meta, &environment.nodes_now().await, sink).await,
+        Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
 
         Statement::ShowQueries => {
             let mut running = environment.running_queries().await?;
             running.queries.retain(|query| context.may_read(&query.database));
-            for node in &running.silent {
+            for node in &running.unreachable {
                 let warning = format!("node {node} is unreachable: its queries are not listed");
                 sink.message("warning", &warning).await?;
             }
@@ -215,21 +215,23 @@ pub async fn execute(
         }
         Statement::ShowRejects { .. } => {
             let found = environment.rejects(resolved.database()).await?;
-            for node in &found.silent {
+            for node in &found.unreachable {
                 let warning = format!("node {node} is unreachable: its rejected lines are not listed");
                 sink.message("warning", &warning).await?;
             }
             show::meta::rejects(&found.rejects, sink).await
         }
         Statement::KillQuery { id, host } => environment.kill_query(*id, host.as_deref()).await,
-        Statement::ShowStats { module } => send(environment.statistics(module.as_deref()).await?, sink).await,
+        Statement::ShowStats { module } => {
+            send_series(environment.statistics(module.as_deref()).await?, sink).await
+        }
         Statement::ShowDiagnostics { module } => {
-            send(environment.diagnostics(module.as_deref()).await?, sink).await
+            send_series(environment.diagnostics(module.as_deref()).await?, sink).await
         }
     }
 }
 
-async fn send(all: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
+async fn send_series(all: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
     for series in all {
         sink.series(series).await?;
     }

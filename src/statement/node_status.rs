@@ -6,22 +6,22 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{Coded, Malformed, take_byte};
-use tidemark_engine::task::join::together;
-use tidemark_meta::{Data, NodeInfo};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
+use tidemark_engine::task::join::join_all;
+use tidemark_meta::{ClusterMeta, NodeInfo};
 
-use super::cluster_queries::{Question, name_of, queries_here};
+use super::cluster_queries::{NodeRequest, display_address, local_queries};
 use super::statistics::merged;
-use crate::cluster::{Call, NodeState};
+use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::Cores;
 use crate::read::remote::Peers;
 use crate::stats::{self, history};
 
 /// A node that does not respond within this time is shown as unreachable.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum statements in a node's report. Only the most expensive ones are of interest.
-const STATEMENTS_TOLD_MAX: usize = 200;
+const REPORTED_STATEMENTS_MAX: usize = 200;
 
 /// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Topic {
     Queries,
 }
 
-impl Coded for Topic {
+impl BinaryCodec for Topic {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Health { since_ms } => {
@@ -51,7 +51,7 @@ impl Coded for Topic {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            1 => Self::Health { since_ms: Coded::take(bytes)? },
+            1 => Self::Health { since_ms: BinaryCodec::take(bytes)? },
             2 => Self::Warnings,
             3 => Self::Statements,
             4 => Self::Queries,
@@ -61,52 +61,52 @@ impl Coded for Topic {
 }
 
 /// Returns this node's report as JSON.
-pub async fn here(cores: &Cores, topic: Topic) -> String {
-    let told = match topic {
+pub async fn local_report(cores: &Cores, topic: Topic) -> String {
+    let report = match topic {
         Topic::Health { since_ms } => health(cores, since_ms).await,
         Topic::Warnings => warnings(cores).await,
         Topic::Statements => statements(cores).await,
         Topic::Queries => queries(cores).await,
     };
-    told.to_string()
+    report.to_string()
 }
 
 async fn health(cores: &Cores, since_ms: i64) -> Value {
-    let metrics = stats::metrics(&stats::of_all_cores(cores).await);
-    let past = cores.remembered(since_ms).await.unwrap_or_default().samples;
+    let metrics = stats::metrics(&stats::collect_core_stats(cores).await);
+    let samples = cores.history(since_ms).await.unwrap_or_default().samples;
     let now: Map<String, Value> = metrics
         .iter()
         .map(|metric| (metric.name.clone(), json!(metric.values.iter().sum::<u64>())))
-        .chain(stats::process().into_iter().map(|(name, _, value)| (name.to_owned(), json!(value))))
+        .chain(stats::process_metrics().into_iter().map(|(name, _, value)| (name.to_owned(), json!(value))))
         .collect();
-    let free_bytes = past.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
-    let this_moment = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
+    let free_bytes = samples.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
+    let current_sample = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "cores": cores.count(),
-        "troubles": cores.troubles().await,
+        "troubles": cores.alerts().await,
         "now": now,
         "columns": history::columns().collect::<Vec<_>>(),
-        "samples": past,
-        "sample": this_moment,
+        "samples": samples,
+        "sample": current_sample,
     })
 }
 
 async fn warnings(cores: &Cores) -> Value {
-    let told = cores.remembered(i64::MAX).await.unwrap_or_default().warnings;
-    let told = told.into_iter().map(|warning| {
+    let entries = cores.history(i64::MAX).await.unwrap_or_default().warnings;
+    let entries = entries.into_iter().map(|warning| {
         let fields: Map<String, Value> =
             warning.fields.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
         json!({ "time": warning.time_ms, "error": warning.is_error, "text": warning.text, "fields": fields })
     });
-    told.collect()
+    entries.collect()
 }
 
 async fn statements(cores: &Cores) -> Value {
-    let asked =
+    let requests =
         (0..cores.count()).map(|core| async move { cores.statement_stats(core).await.unwrap_or_default() });
-    let all = merged(together(asked.collect()).await.into_iter().flatten());
-    let told = all.into_iter().take(STATEMENTS_TOLD_MAX).map(|stats| {
+    let all = merged(join_all(requests.collect()).await.into_iter().flatten());
+    let entries = all.into_iter().take(REPORTED_STATEMENTS_MAX).map(|stats| {
         let example = stats.example.map(|one| json!({ "q": one.text, "rp": one.retention_policy }));
         json!({
             "text": stats.text, "database": stats.database, "calls": stats.calls, "errors": stats.errors,
@@ -114,17 +114,17 @@ async fn statements(cores: &Cores) -> Value {
             "last": stats.last_ms, "example": example,
         })
     });
-    told.collect()
+    entries.collect()
 }
 
 async fn queries(cores: &Cores) -> Value {
-    let told = queries_here(cores).await.unwrap_or_default().into_iter().map(|query| {
+    let entries = local_queries(cores).await.unwrap_or_default().into_iter().map(|query| {
         json!({
             "id": query.id, "text": query.text, "database": query.database, "ns": query.duration_ns,
             "killed": query.is_killed, "memory": query.memory_bytes,
         })
     });
-    told.collect()
+    entries.collect()
 }
 
 /// Collects reports from all nodes.
@@ -140,47 +140,50 @@ impl Reports {
 
     /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
     /// node does not respond.
-    pub async fn of_all_nodes(&self, data: &Data, topic: Topic) -> String {
-        let asked = data.nodes.iter().map(|node| self.of_node(node, topic)).collect();
-        format!("[{}]", together(asked).await.join(","))
+    pub async fn collect_all(&self, data: &ClusterMeta, topic: Topic) -> String {
+        let requests = data.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
+        format!("[{}]", join_all(requests).await.join(","))
     }
 
-    async fn of_node(&self, node: &NodeInfo, topic: Topic) -> String {
-        let is_this = node.id == NodeId(self.cores.node());
-        let told =
-            if is_this { Some(here(&self.cores, topic).await) } else { self.ask(node.id, topic).await };
+    async fn node_entry(&self, node: &NodeInfo, topic: Topic) -> String {
+        let is_local = node.id == NodeId(self.cores.node());
+        let report = if is_local {
+            Some(local_report(&self.cores, topic).await)
+        } else {
+            self.fetch_report(node.id, topic).await
+        };
         let state = match self.peers.nodes().map(|nodes| nodes.state(node.id)) {
-            _ if told.is_none() => "silent",
-            Some(NodeState::Late) if !is_this => "late",
+            _ if report.is_none() => "silent",
+            Some(NodeState::Slow) if !is_local => "late",
             _ => "up",
         };
         let head = json!({
-            "id": node.id.0, "host": name_of(node), "http": node.http_address, "this": is_this, "state": state,
+            "id": node.id.0, "host": display_address(node), "http": node.http_address, "this": is_local, "state": state,
         });
         let head = head.to_string();
-        format!("{},\"told\":{}}}", &head[..head.len() - 1], told.as_deref().unwrap_or("null"))
+        format!("{},\"told\":{}}}", &head[..head.len() - 1], report.as_deref().unwrap_or("null"))
     }
 
-    async fn ask(&self, node: NodeId, topic: Topic) -> Option<String> {
-        use tidemark_engine::model::binary::bytes_of;
-        let question = bytes_of(&Question::Tell(topic));
-        let answer = self.peers.nodes()?.call(node, Call::Core, question, ANSWER_MAX).await.ok()?;
-        let text = String::from_utf8(answer).ok()?;
+    async fn fetch_report(&self, node: NodeId, topic: Topic) -> Option<String> {
+        use tidemark_engine::model::binary::encode;
+        let request = encode(&NodeRequest::Report(topic));
+        let response = self.peers.nodes()?.call(node, RpcMethod::Core, request, RPC_TIMEOUT).await.ok()?;
+        let text = String::from_utf8(response).ok()?;
         serde_json::from_str::<IgnoredAny>(&text).is_ok().then_some(text)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::binary::{bytes_of, whole};
+    use tidemark_engine::model::binary::{decode_exact, encode};
 
     use super::*;
 
     #[test]
-    fn topics_come_back() {
+    fn topics_round_trip() {
         for topic in [Topic::Health { since_ms: -5 }, Topic::Warnings, Topic::Statements, Topic::Queries] {
-            assert_eq!(whole(&bytes_of(&topic)), Ok(topic));
+            assert_eq!(decode_exact(&encode(&topic)), Ok(topic));
         }
-        assert!(whole::<Topic>(&[9]).is_err());
+        assert!(decode_exact::<Topic>(&[9]).is_err());
     }
 }

@@ -1,13 +1,13 @@
 //! Checks the names of a resolved SELECT against the cluster metadata.
 
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
-use tidemark_meta::Data;
+use tidemark_meta::ClusterMeta;
 use tidemark_query::error::QueryError;
 
 use super::Result;
 
 /// Checks that the database of every source and target exists, and has a default retention policy if needed.
-pub fn check(select: &SelectStatement, meta: &Data) -> Result<()> {
+pub fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {
     for source in &select.sources {
         match source {
             Source::Measurement(measurement) => _ = location(measurement, meta)?,
@@ -20,7 +20,7 @@ pub fn check(select: &SelectStatement, meta: &Data) -> Result<()> {
 
 /// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
 /// query with a missing policy would fail on every run, and only the log would show it.
-pub fn pin_policies(select: &mut SelectStatement, meta: &Data) -> Result<()> {
+pub fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> Result<()> {
     for source in &mut select.sources {
         match source {
             Source::Measurement(measurement) => pin_policy(measurement, meta)?,
@@ -30,7 +30,7 @@ pub fn pin_policies(select: &mut SelectStatement, meta: &Data) -> Result<()> {
     select.target.iter_mut().try_for_each(|target| pin_policy(&mut target.measurement, meta))
 }
 
-fn pin_policy(measurement: &mut Measurement, meta: &Data) -> Result<()> {
+fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<()> {
     let (database, policy) = location(measurement, meta)?;
     if meta.retention_policy(database, policy).is_none() {
         return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
@@ -40,7 +40,7 @@ fn pin_policy(measurement: &mut Measurement, meta: &Data) -> Result<()> {
 }
 
 /// Returns the database and the retention policy of a measurement. The policy may not exist.
-fn location<'a>(measurement: &'a Measurement, meta: &'a Data) -> Result<(&'a str, &'a str)> {
+fn location<'a>(measurement: &'a Measurement, meta: &'a ClusterMeta) -> Result<(&'a str, &'a str)> {
     if measurement.name == MeasurementName::Name(String::new()) {
         return Err(QueryError::statement("invalid measurement"));
     }

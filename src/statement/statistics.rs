@@ -17,11 +17,11 @@ const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 #[derive(Default)]
 pub struct Statistics {
     /// Keyed by database and statement text.
-    known: RefCell<HashMap<(String, String), StatementStats>>,
+    entries: RefCell<HashMap<(String, String), StatementStats>>,
 }
 
 /// The measurements of one statement execution.
-pub struct Run<'a> {
+pub struct Execution<'a> {
     pub retention_policy: &'a str,
     pub took_ns: u64,
     pub memory_bytes: u64,
@@ -33,14 +33,20 @@ impl Statistics {
     /// Records an execution. `text` is the possibly truncated statement. `example` returns the complete text,
     /// or `None` if it must not be stored, and is called only if this execution is slower than the stored
     /// example.
-    pub fn note(&self, database: &str, text: &str, run: &Run, example: impl FnOnce() -> Option<String>) {
-        let mut known = self.known.borrow_mut();
+    pub fn record(
+        &self,
+        database: &str,
+        text: &str,
+        run: &Execution,
+        example: impl FnOnce() -> Option<String>,
+    ) {
+        let mut entries = self.entries.borrow_mut();
         let key = (bounded_name(database).to_owned(), without_literals(text));
-        if known.len() >= STATEMENTS_MAX && !known.contains_key(&key) {
-            let cheapest = known.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
-            cheapest.and_then(|key| known.remove(&key));
+        if entries.len() >= STATEMENTS_MAX && !entries.contains_key(&key) {
+            let cheapest = entries.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
+            cheapest.and_then(|key| entries.remove(&key));
         }
-        let stats = known.entry(key).or_insert_with_key(|(database, text)| StatementStats {
+        let stats = entries.entry(key).or_insert_with_key(|(database, text)| StatementStats {
             database: database.clone(),
             text: text.clone(),
             ..StatementStats::default()
@@ -51,23 +57,23 @@ impl Statistics {
         stats.longest_ns = stats.longest_ns.max(run.took_ns);
         stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
         stats.last_ms = stats.last_ms.max(run.ended_ms);
-        if stats.example.as_ref().is_none_or(|stored| stored.took_ns < run.took_ns)
+        if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < run.took_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
             let retention_policy = bounded_name(run.retention_policy).to_owned();
-            stats.example = Some(StatementExample { text, retention_policy, took_ns: run.took_ns });
+            stats.example = Some(StatementExample { text, retention_policy, duration_ns: run.took_ns });
         }
     }
 
     pub fn list(&self) -> Vec<StatementStats> {
-        self.known.borrow().values().cloned().collect()
+        self.entries.borrow().values().cloned().collect()
     }
 }
 
 /// Merges the statistics of all cores, sorted by descending total time.
-pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
+pub fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
     let mut all: HashMap<(String, String), StatementStats> = HashMap::new();
-    for stats in of_cores {
+    for stats in per_core {
         match all.entry((stats.database.clone(), stats.text.clone())) {
             hashbrown::hash_map::Entry::Vacant(entry) => _ = entry.insert(stats),
             hashbrown::hash_map::Entry::Occupied(mut entry) => {
@@ -78,8 +84,12 @@ pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<Stateme
                 sum.longest_ns = sum.longest_ns.max(stats.longest_ns);
                 sum.memory_bytes = sum.memory_bytes.max(stats.memory_bytes);
                 sum.last_ms = sum.last_ms.max(stats.last_ms);
-                sum.example =
-                    sum.example.take().into_iter().chain(stats.example).max_by_key(|one| one.took_ns);
+                sum.example = sum
+                    .example
+                    .take()
+                    .into_iter()
+                    .chain(stats.example)
+                    .max_by_key(|example| example.duration_ns);
             }
         }
     }
@@ -92,12 +102,18 @@ pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<Stateme
 mod tests {
     use super::*;
 
-    fn run(took_ns: u64, is_failed: bool) -> Run<'static> {
-        Run { retention_policy: "", took_ns, memory_bytes: took_ns * 2, is_failed, ended_ms: took_ns as i64 }
+    fn run(took_ns: u64, is_failed: bool) -> Execution<'static> {
+        Execution {
+            retention_policy: "",
+            took_ns,
+            memory_bytes: took_ns * 2,
+            is_failed,
+            ended_ms: took_ns as i64,
+        }
     }
 
     #[test]
-    fn statements_that_differ_in_literals_alone_are_one() {
+    fn statements_differing_only_in_literals_are_grouped() {
         let (one, other) = (Statistics::default(), Statistics::default());
         let slowest = "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m";
         for (statistics, text, run) in [
@@ -106,7 +122,7 @@ mod tests {
             (&other, "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", run(20, false)),
             (&other, "SHOW DATABASES", run(1, false)),
         ] {
-            statistics.note("db", text, &run, || Some(text.to_owned()));
+            statistics.record("db", text, &run, || Some(text.to_owned()));
         }
         let all = merged(one.list().into_iter().chain(other.list()));
         let want = StatementStats {
@@ -121,26 +137,26 @@ mod tests {
             example: Some(StatementExample {
                 text: slowest.into(),
                 retention_policy: "".into(),
-                took_ns: 30,
+                duration_ns: 30,
             }),
         };
         assert_eq!((all.len(), &all[0]), (2, &want));
     }
 
     #[test]
-    fn overlong_names_are_not_kept_whole() {
+    fn overlong_names_are_truncated() {
         let (statistics, long) = (Statistics::default(), "x".repeat(100_000));
-        let run = Run { retention_policy: &long, ..run(1, true) };
-        statistics.note(&long, "SHOW USERS", &run, || Some("SHOW USERS".to_owned()));
+        let run = Execution { retention_policy: &long, ..run(1, true) };
+        statistics.record(&long, "SHOW USERS", &run, || Some("SHOW USERS".to_owned()));
         let stats = statistics.list().remove(0);
         assert_eq!((stats.database.len(), stats.example.unwrap().retention_policy.len()), (256, 256));
     }
 
     #[test]
-    fn what_cost_least_makes_room() {
+    fn cheapest_statement_is_evicted() {
         let statistics = Statistics::default();
         for at in 0..STATEMENTS_MAX as u64 + 10 {
-            statistics.note("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
+            statistics.record("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
         }
         let all = merged(statistics.list());
         assert_eq!((all.len(), all[0].total_ns), (STATEMENTS_MAX, 1_000));

@@ -6,28 +6,28 @@ use futures_lite::future::block_on;
 use tidemark_engine::model::NodeId;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{NodeInfo, apply};
-use tidemark_query::result::Collected;
-use tidemark_query::show::fixture::{Catalog, print};
+use tidemark_query::result::CollectingSink;
+use tidemark_query::show::fixture::{FakeSource, print};
 use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::*;
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.
 struct Server {
-    catalog: Catalog,
+    catalog: FakeSource,
     deletes: RefCell<Vec<DeleteTarget>>,
     removed_shards: RefCell<Vec<(ShardGroupId, ShardId)>>,
     /// Whether to simulate a node of a cluster.
-    tells_nodes: bool,
+    is_clustered: bool,
 }
 
 impl Server {
     fn new() -> Self {
         let server = Self {
-            catalog: Catalog::recorded(),
+            catalog: FakeSource::recorded(),
             deletes: RefCell::default(),
             removed_shards: RefCell::default(),
-            tells_nodes: false,
+            is_clustered: false,
         };
         let node = NodeInfo {
             id: tidemark_engine::model::NodeId(1),
@@ -41,10 +41,10 @@ impl Server {
         server
     }
 
-    fn ask_as(&self, text: &str, database: &str, user: Option<&str>) -> String {
+    fn execute_as(&self, text: &str, database: &str, user: Option<&str>) -> String {
         let user = user.map(|user| self.meta().user(user).expect("user").clone());
-        let context = Context { user, now: 0, budget_bytes: 1 << 20, pace: Default::default() };
-        let mut sink = Collected::default();
+        let context = Context { user, now: 0, budget_bytes: 1 << 20, yield_budget: Default::default() };
+        let mut sink = CollectingSink::default();
         let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         let statement = ResolvedStatement::new(statement, database, "");
         match block_on(execute(&statement, &context, &self.catalog, self, &mut sink)) {
@@ -55,13 +55,13 @@ impl Server {
 
     fn check(&self, cases: &[(&str, &str)]) {
         for (text, want) in cases {
-            assert_eq!(self.ask_as(text, "db0", None), *want, "{text}");
+            assert_eq!(self.execute_as(text, "db0", None), *want, "{text}");
         }
     }
 }
 
 impl Environment for Server {
-    fn meta(&self) -> Arc<Data> {
+    fn meta(&self) -> Arc<ClusterMeta> {
         Arc::new(self.catalog.meta.borrow().clone())
     }
 
@@ -91,37 +91,37 @@ impl Environment for Server {
         Ok(())
     }
 
-    fn is_away(&self, _: NodeId) -> bool {
+    fn is_down(&self, _: NodeId) -> bool {
         false
     }
 
-    async fn nodes_now(&self) -> NodesNow {
-        NodesNow {
+    async fn cluster_status(&self) -> ClusterStatus {
+        ClusterStatus {
             leader: Some(NodeId(1)),
             behind: vec![NodeId(1)],
-            lacking: vec![(NodeId(1), 61_500_000_000)],
-            silent: Vec::new(),
+            lag_ns: vec![(NodeId(1), 61_500_000_000)],
+            unreachable: Vec::new(),
         }
     }
 
-    async fn running_queries(&self) -> Result<Running> {
+    async fn running_queries(&self) -> Result<RunningQueries> {
         let running = |id, duration_ns| RunningQuery {
             id,
-            node: self.tells_nodes.then(|| RunningNode { id, host: format!("h{id}:8088") }),
+            node: self.is_clustered.then(|| RunningNode { id, host: format!("h{id}:8088") }),
             text: "SHOW QUERIES".into(),
             database: "db0".into(),
             duration_ns,
             status: "running",
         };
         let queries = vec![running(1, 9_123), running(2, 61_500_000_000)];
-        Ok(Running {
+        Ok(RunningQueries {
             queries,
-            silent: if self.tells_nodes { vec!["h3:8088".to_owned()] } else { Vec::new() },
+            unreachable: if self.is_clustered { vec!["h3:8088".to_owned()] } else { Vec::new() },
         })
     }
 
     async fn rejects(&self, _: &str) -> Result<Rejects> {
-        Ok(Rejects { rejects: Vec::new(), silent: Vec::new() })
+        Ok(Rejects { rejects: Vec::new(), unreachable: Vec::new() })
     }
 
     async fn kill_query(&self, id: u64, _: Option<&str>) -> Result<()> {
@@ -138,7 +138,7 @@ impl Environment for Server {
 }
 
 #[test]
-fn databases_and_policies_are_made_changed_and_dropped() {
+fn databases_and_policies_are_created_altered_dropped() {
     Server::new().check(&[
         ("SHOW DATABASES", "databases: db0"),
         ("CREATE DATABASE db2 WITH DURATION 2d", ""),
@@ -185,8 +185,8 @@ fn dropping_a_database_removes_its_shards() {
         database: "db0".into(),
         retention_policy: String::new(),
         timestamp: 0,
-        slices: 1,
-        silent: Vec::new(),
+        shards_per_node: 1,
+        unreachable: Vec::new(),
     };
     block_on(server.propose(group)).expect("group");
     let shards = "db0: 1 db0 autogen 1 1969-12-29T00:00:00Z 1970-01-05T00:00:00Z 1970-01-05T00:00:00Z 1";
@@ -237,12 +237,12 @@ fn users_have_passwords_and_privileges() {
     ]);
     server.check(&[("CREATE DATABASE secret", ""), ("SHOW DATABASES", "databases: db0, secret")]);
     server.check(&[("GRANT READ ON db0 TO u", "")]);
-    assert_eq!(server.ask_as("SHOW DATABASES", "", Some("u")), "databases: db0");
+    assert_eq!(server.execute_as("SHOW DATABASES", "", Some("u")), "databases: db0");
     server.check(&[("DROP USER u", ""), ("DROP USER u", "error: user not found")]);
 }
 
 #[test]
-fn continuous_queries_are_kept_with_whole_names() {
+fn continuous_queries_are_stored_with_qualified_names() {
     let create =
         "CREATE CONTINUOUS QUERY q ON db0 BEGIN SELECT mean(value) INTO x FROM cpu GROUP BY time(1m) END";
     Server::new().check(&[
@@ -278,7 +278,7 @@ fn continuous_queries_are_kept_with_whole_names() {
 }
 
 #[test]
-fn subscriptions_have_checked_destinations() {
+fn subscription_destinations_are_validated() {
     Server::new().check(&[
         ("SHOW SUBSCRIPTIONS", ""),
         (
@@ -302,7 +302,7 @@ fn subscriptions_have_checked_destinations() {
 }
 
 #[test]
-fn deletes_name_what_there_is() {
+fn deletes_resolve_to_existing_measurements() {
     use tidemark_engine::model::{TagFilter, TimeRange};
 
     let server = Server::new();
@@ -323,8 +323,8 @@ fn deletes_name_what_there_is() {
         ),
         ("DROP SERIES FROM cpu WHERE time > 0", "error: DROP SERIES doesn't support time in WHERE clause"),
     ]);
-    assert_eq!(server.ask_as("DROP MEASUREMENT cpu", "nope", None), "error: database not found: nope");
-    assert_eq!(server.ask_as("DELETE FROM cpu", "", None), "error: database not found: ");
+    assert_eq!(server.execute_as("DROP MEASUREMENT cpu", "nope", None), "error: database not found: nope");
+    assert_eq!(server.execute_as("DELETE FROM cpu", "", None), "error: database not found: ");
     let deletes = server.deletes.borrow();
     let [range, measurement] = deletes.as_slice() else { panic!("{deletes:?}") };
     let names: Vec<Vec<u8>> = ["cpu", "gpu", "notags"].map(|name| name.as_bytes().to_vec()).into();
@@ -343,10 +343,10 @@ fn queries_are_listed_and_killed() {
 }
 
 #[test]
-fn where_there_are_several_nodes_queries_are_listed_with_theirs_and_who_is_silent_is_named() {
-    let server = Server { tells_nodes: true, ..Server::new() };
-    let mut sink = Collected::default();
-    let context = Context { user: None, now: 0, budget_bytes: 0, pace: Default::default() };
+fn show_queries_names_nodes_and_warns_if_unreachable() {
+    let server = Server { is_clustered: true, ..Server::new() };
+    let mut sink = CollectingSink::default();
+    let context = Context { user: None, now: 0, budget_bytes: 0, yield_budget: Default::default() };
     let statement = ResolvedStatement::new(Statement::ShowQueries, "", "");
     block_on(execute(&statement, &context, &server.catalog, &server, &mut sink)).expect("a list");
     assert_eq!(
@@ -368,9 +368,9 @@ fn a_user_sees_only_queries_on_readable_databases() {
         ("GRANT READ ON db1 TO u", ""),
     ]);
     // The running queries are on db0.
-    assert_eq!(server.ask_as("SHOW QUERIES", "db1", Some("u")), ": ");
-    assert_eq!(server.ask_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db1: ");
+    assert_eq!(server.execute_as("SHOW QUERIES", "db1", Some("u")), ": ");
+    assert_eq!(server.execute_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db1: ");
     server.check(&[("GRANT READ ON db0 TO u", "")]);
-    assert_eq!(server.ask_as("SHOW QUERIES", "db1", Some("u")).matches("running").count(), 2);
-    assert_eq!(server.ask_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db0: ; db1: ");
+    assert_eq!(server.execute_as("SHOW QUERIES", "db1", Some("u")).matches("running").count(), 2);
+    assert_eq!(server.execute_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db0: ; db1: ");
 }

@@ -10,9 +10,9 @@ pub async fn create(environment: &impl Environment, name: &str, password: &str, 
     if name.is_empty() {
         return Err(MetaError::UsernameRequired.into());
     }
-    if let Some(known) = environment.meta().user(name) {
-        let same = known.admin == admin
-            && environment.verify_password(password.to_owned(), known.hash.clone()).await?;
+    if let Some(existing) = environment.meta().user(name) {
+        let same = existing.admin == admin
+            && environment.verify_password(password.to_owned(), existing.hash.clone()).await?;
         return if same { Ok(()) } else { Err(MetaError::UserExists.into()) };
     }
     let hash = environment.hash_password(password.to_owned()).await?;
@@ -48,20 +48,20 @@ pub async fn revoke(
     database: &str,
     revoked: Privilege,
 ) -> Result<()> {
-    let known =
+    let current =
         environment.meta().user(user).and_then(|user| user.privilege(database)).unwrap_or(Granted::None);
-    let left = match (known, revoked) {
+    let remaining = match (current, revoked) {
         (_, Privilege::All) => Granted::None,
         (Granted::All, Privilege::Read) => Granted::Write,
         (Granted::All, Privilege::Write) => Granted::Read,
         (Granted::Read, Privilege::Read) | (Granted::Write, Privilege::Write) => Granted::None,
-        (known, _) => known,
+        (current, _) => current,
     };
-    set_privilege(environment, user, database, left).await
+    set_privilege(environment, user, database, remaining).await
 }
 
 /// Converts an InfluxQL privilege to its metadata representation.
-pub fn granted(privilege: Privilege) -> Granted {
+pub fn to_meta_privilege(privilege: Privilege) -> Granted {
     match privilege {
         Privilege::None => Granted::None,
         Privilege::Read => Granted::Read,

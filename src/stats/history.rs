@@ -36,11 +36,11 @@ const METRICS: [&str; 15] = [
 ];
 
 /// The sampled process and disk values.
-const OF_PROCESS: [&str; 3] = ["process_cpu_ms", "process_resident_memory_bytes", "disk_free_bytes"];
+const PROCESS_COLUMNS: [&str; 3] = ["process_cpu_ms", "process_resident_memory_bytes", "disk_free_bytes"];
 
 /// Returns the names of a sample's values, in order.
 pub fn columns() -> impl Iterator<Item = &'static str> {
-    METRICS.into_iter().chain(OF_PROCESS)
+    METRICS.into_iter().chain(PROCESS_COLUMNS)
 }
 
 /// Builds a sample from the current per-core `metrics` and process state.
@@ -49,8 +49,8 @@ pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
         let metric = metrics.iter().find(|metric| metric.name == name);
         metric.map_or(0, |metric| metric.values.iter().sum())
     };
-    let of_process = [(super::cpu_seconds() * 1e3) as u64, super::resident_bytes(), disk_free_bytes];
-    METRICS.into_iter().map(sum).chain(of_process).collect()
+    let process_values = [(super::cpu_seconds() * 1e3) as u64, super::resident_bytes(), disk_free_bytes];
+    METRICS.into_iter().map(sum).chain(process_values).collect()
 }
 
 #[derive(Default)]
@@ -64,18 +64,18 @@ impl History {
     pub async fn run(self: Rc<Self>, cores: Cores, disk: impl Disk) {
         loop {
             let free_bytes = disk.free_bytes().await.unwrap_or_default();
-            let numbers = sample(&super::metrics(&super::of_all_cores(&cores).await), free_bytes);
-            self.add(cores.runtime().wall_ns() / 1_000_000, numbers);
+            let values = sample(&super::metrics(&super::collect_core_stats(&cores).await), free_bytes);
+            self.add(cores.runtime().wall_ns() / 1_000_000, values);
             cores.runtime().sleep(INTERVAL).await;
         }
     }
 
-    fn add(&self, time_ms: i64, numbers: Vec<u64>) {
+    fn add(&self, time_ms: i64, values: Vec<u64>) {
         let mut samples = self.samples.borrow_mut();
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
-        samples.push_back((time_ms, numbers));
+        samples.push_back((time_ms, values));
     }
 
     /// Returns the samples after `time_ms`. The newest sample is always included.
@@ -92,20 +92,20 @@ mod tests {
     use crate::cores::CoreStats;
 
     #[test]
-    fn every_column_is_a_metric_there_is() {
+    fn every_column_is_an_existing_metric() {
         let mut core = CoreStats::default();
         core.store.points_written = 3;
-        let known = super::super::metrics(&[core, core]);
+        let metrics = super::super::metrics(&[core, core]);
         for name in METRICS {
-            assert!(known.iter().any(|metric| metric.name == name), "{name}");
+            assert!(metrics.iter().any(|metric| metric.name == name), "{name}");
         }
-        let numbers = sample(&known, 7);
-        assert_eq!((numbers[0], numbers.last()), (6, Some(&7)));
-        assert_eq!(numbers.len(), columns().count());
+        let values = sample(&metrics, 7);
+        assert_eq!((values[0], values.last()), (6, Some(&7)));
+        assert_eq!(values.len(), columns().count());
     }
 
     #[test]
-    fn an_hour_is_kept_and_told_from_a_time_on() {
+    fn history_retains_an_hour_and_filters_by_time() {
         let history = History::default();
         assert!(history.since(0).is_empty());
         for time in 0..SAMPLES_MAX as i64 + 2 {

@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use serde_json::{Value, json};
 use tidemark_config::Config;
 use tidemark_engine::stats::Stats as StoreStats;
-use tidemark_engine::task::join::together;
+use tidemark_engine::task::join::join_all;
 
 use crate::cores::{CoreStats, Cores, TaggedStats};
 
@@ -31,34 +31,36 @@ pub struct Metric {
 }
 
 /// Returns a snapshot of every core's counters. A core that has stopped reports zeros.
-pub async fn of_all_cores(cores: &Cores) -> Vec<CoreStats> {
-    let asked = (0..cores.count()).map(|core| async move { cores.stats(core).await.unwrap_or_default() });
-    together(asked.collect()).await
+pub async fn collect_core_stats(cores: &Cores) -> Vec<CoreStats> {
+    let requests = (0..cores.count()).map(|core| async move { cores.stats(core).await.unwrap_or_default() });
+    join_all(requests.collect()).await
 }
 
 /// Collects the tagged statistics of all cores, summing those with the same name and tags.
-pub async fn tagged(cores: &Cores) -> Vec<Statistic> {
-    let asked =
+pub async fn collect_tagged(cores: &Cores) -> Vec<Statistic> {
+    let requests =
         (0..cores.count()).map(|core| async move { cores.tagged_stats(core).await.unwrap_or_default() });
-    summed(together(asked.collect()).await)
+    sum_by_tags(join_all(requests.collect()).await)
 }
 
-fn summed(of_cores: Vec<Vec<TaggedStats>>) -> Vec<Statistic> {
-    let mut all: Vec<Statistic> = Vec::new();
-    let mut places = HashMap::new();
-    for stats in of_cores.into_iter().flatten() {
+fn sum_by_tags(per_core: Vec<Vec<TaggedStats>>) -> Vec<Statistic> {
+    let mut totals: Vec<Statistic> = Vec::new();
+    let mut indexes = HashMap::new();
+    for stats in per_core.into_iter().flatten() {
         let values = stats.values.into_iter().map(|(name, value)| (name, value as i64));
-        let place = *places.entry((stats.name, stats.tags.clone())).or_insert(all.len());
-        match all.get_mut(place) {
-            Some(known) => known.values.iter_mut().zip(values).for_each(|(sum, (_, value))| sum.1 += value),
+        let index = *indexes.entry((stats.name, stats.tags.clone())).or_insert(totals.len());
+        match totals.get_mut(index) {
+            Some(existing) => {
+                existing.values.iter_mut().zip(values).for_each(|(sum, (_, value))| sum.1 += value)
+            }
             None => {
                 let parts = stats.tags.iter().map(|(_, value)| value.as_str());
                 let key = std::iter::once(stats.name).chain(parts).collect::<Vec<_>>().join(":");
-                all.push(Statistic { key, name: stats.name, tags: stats.tags, values: values.collect() });
+                totals.push(Statistic { key, name: stats.name, tags: stats.tags, values: values.collect() });
             }
         }
     }
-    all
+    totals
 }
 
 /// Returns the InfluxDB monitor statistics that have an equivalent in Tidemark.
@@ -157,7 +159,7 @@ pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
 }
 
 /// The storage engine's metrics, as name, help text and accessor.
-const STORE: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
+const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
     ("store_points", "points written", |store| store.points_written),
@@ -178,7 +180,7 @@ const STORE: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("wal_spares_now", "spare WAL segments ready for use", |store| store.wal_spares_now),
     ("wal_records_replayed", "WAL records replayed at startup", |store| store.wal_records_replayed),
     ("wal_entries_replayed", "WAL entries replayed at startup", |store| store.wal_entries_replayed),
-    ("wal_damages", "corruptions found in the WAL at startup", |store| store.wal_damages),
+    ("wal_damages", "corruptions found in the WAL at startup", |store| store.wal_corruptions),
     (
         "backlog_bytes_now",
         "bytes recovered from the WAL at startup and not yet applied to the caches",
@@ -234,7 +236,7 @@ const STORE: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("scrubs", "completed scrub passes over all files", |store| store.scrubs),
     ("scrub_files", "files verified by scrubs", |store| store.scrub_files),
     ("scrub_bytes", "bytes verified by scrubs", |store| store.scrub_bytes),
-    ("scrub_damaged", "corruptions found by scrubs", |store| store.scrub_damaged),
+    ("scrub_damaged", "corruptions found by scrubs", |store| store.scrub_corruptions),
     // files
     ("shards_now", "shards owned", |store| store.shards_now),
     ("tsm_files_now", "TSM files", |store| store.tsm_files_now),
@@ -250,19 +252,19 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let mut push = |name: &str, help: &'static str, value: &dyn Fn(&CoreStats) -> u64| {
         let is_gauge = name.ends_with("_now");
         let name = name.strip_suffix("_now").unwrap_or(name);
-        let total = if is_gauge { "" } else { "_total" };
+        let suffix = if is_gauge { "" } else { "_total" };
         metrics.push(Metric {
-            name: format!("tidemark_{name}{total}"),
+            name: format!("tidemark_{name}{suffix}"),
             help,
             is_gauge,
             values: cores.iter().map(value).collect(),
         });
     };
-    let listed = cores.first().map(|core| core.counters.list()).unwrap_or_default();
-    for (position, (name, help, _)) in listed.into_iter().enumerate() {
+    let counters = cores.first().map(|core| core.counters.list()).unwrap_or_default();
+    for (position, (name, help, _)) in counters.into_iter().enumerate() {
         push(name, help, &|core| core.counters.list()[position].2);
     }
-    for (name, help, value) in STORE {
+    for (name, help, value) in STORE_METRICS {
         push(name, help, &|core| value(&core.store));
     }
     let net: [(&str, &'static str, fn(&CoreStats) -> u64); 7] = [
@@ -288,7 +290,7 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
 }
 
 /// Returns the process metrics, as name, help text and value.
-pub fn process() -> Vec<(&'static str, &'static str, f64)> {
+pub fn process_metrics() -> Vec<(&'static str, &'static str, f64)> {
     vec![
         ("process_resident_memory_bytes", "resident memory in bytes", resident_bytes() as f64),
         ("process_cpu_seconds", "user and system CPU time in seconds", cpu_seconds()),
@@ -305,10 +307,10 @@ fn resident_bytes() -> u64 {
 /// Counts open file descriptors. Since Linux 6.2 the directory's size is the count; older kernels require
 /// listing it.
 fn open_files() -> u64 {
-    const FOLDER: &str = "/proc/self/fd";
-    match std::fs::metadata(FOLDER).map_or(0, |folder| folder.len()) {
-        0 => std::fs::read_dir(FOLDER).map_or(0, Iterator::count) as u64,
-        told => told,
+    const FD_DIR: &str = "/proc/self/fd";
+    match std::fs::metadata(FD_DIR).map_or(0, |metadata| metadata.len()) {
+        0 => std::fs::read_dir(FD_DIR).map_or(0, Iterator::count) as u64,
+        count => count,
     }
 }
 
@@ -322,7 +324,7 @@ fn cpu_seconds() -> f64 {
 }
 
 /// Returns the fields of Go's `MemStats` that monitoring agents read.
-pub fn memory() -> Value {
+pub fn go_mem_stats() -> Value {
     // Agents expect integers.
     let resident = resident_bytes();
     json!({ "Alloc": resident, "HeapAlloc": resident, "HeapInuse": resident, "Sys": resident, "NumGC": 0 })
@@ -333,25 +335,24 @@ mod tests {
     use super::*;
 
     fn config() -> Config {
-        tidemark_config::Effective::load(None, |_| None).unwrap().config().unwrap()
+        tidemark_config::EffectiveConfig::load(None, |_| None).unwrap().config().unwrap()
     }
 
     /// Returns two cores' counters with distinct values. The second core's are 1,000 higher.
     fn cores() -> [CoreStats; 2] {
         let mut cores = [CoreStats::default(); 2];
-        for (core, thousands) in cores.iter_mut().zip([1_000, 2_000]) {
+        for (core, base) in cores.iter_mut().zip([1_000, 2_000]) {
             let (counters, store) = (&mut core.counters, &mut core.store);
             (counters.requests, counters.requests_active_now, counters.auth_failures) =
-                (thousands + 1, thousands + 2, thousands + 3);
+                (base + 1, base + 2, base + 3);
             (counters.points_written_ok, counters.points_written_dropped, counters.points_written_fail) =
-                (thousands + 10, thousands + 20, thousands + 30);
+                (base + 10, base + 20, base + 30);
             (counters.queries_executed, counters.queries_finished, counters.query_memory_bytes) =
-                (thousands + 4, thousands + 5, thousands + 6);
-            (counters.continuous_queries_ok, counters.continuous_queries_failed) =
-                (thousands + 7, thousands + 8);
+                (base + 4, base + 5, base + 6);
+            (counters.continuous_queries_ok, counters.continuous_queries_failed) = (base + 7, base + 8);
             (store.points_written, store.points_dropped, store.batches_written, store.writes_refused) =
-                (thousands + 40, thousands + 50, thousands + 60, thousands + 70);
-            (core.body_pool_used, core.net.connections_open) = (thousands + 80, thousands + 90);
+                (base + 40, base + 50, base + 60, base + 70);
+            (core.body_pool_used, core.net.connections_open) = (base + 80, base + 90);
         }
         cores
     }
@@ -365,13 +366,13 @@ mod tests {
     }
 
     #[test]
-    fn influxdbs_statistics_are_the_sums_of_all_cores() {
+    fn influxdb_statistics_sum_all_cores() {
         let all = statistics(&cores(), &config());
         let value = |name: &str, value: &str| {
-            let statistic = all.iter().find(|one| one.name == name).expect("a statistic");
-            statistic.values.iter().find(|(known, _)| *known == value).expect("a value").1
+            let statistic = all.iter().find(|entry| entry.name == name).expect("a statistic");
+            statistic.values.iter().find(|(key, _)| *key == value).expect("a value").1
         };
-        for (name, wanted, sum) in [
+        for (name, field, sum) in [
             ("httpd", "req", 3_002),
             ("httpd", "reqActive", 3_004),
             ("httpd", "authFail", 3_006),
@@ -390,9 +391,9 @@ mod tests {
             ("write", "writeError", 3_140),
             ("tidemark_engine", "pointsWritten", 3_080),
         ] {
-            assert_eq!(value(name, wanted), sum, "{name} {wanted}");
+            assert_eq!(value(name, field), sum, "{name} {field}");
         }
-        let httpd = all.iter().find(|one| one.name == "httpd").expect("the httpd statistic");
+        let httpd = all.iter().find(|entry| entry.name == "httpd").expect("the httpd statistic");
         assert_eq!(
             (httpd.key.as_str(), &httpd.tags[..]),
             ("httpd:127.0.0.1:8086", &[("bind", "127.0.0.1:8086".to_owned())][..])
@@ -405,33 +406,33 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_told_per_core_and_say_whether_they_only_grow() {
+    fn metrics_are_per_core_counters_or_gauges() {
         let metrics = metrics(&cores());
-        let metric = |name: &str| metrics.iter().find(|one| one.name == name).expect("a metric");
-        let grows = metric("tidemark_store_points_total");
-        assert_eq!((&grows.values[..], grows.is_gauge), (&[1_040, 2_040][..], false));
-        let now = metric("tidemark_requests_active");
-        assert_eq!((&now.values[..], now.is_gauge), (&[1_002, 2_002][..], true));
+        let metric = |name: &str| metrics.iter().find(|entry| entry.name == name).expect("a metric");
+        let counter = metric("tidemark_store_points_total");
+        assert_eq!((&counter.values[..], counter.is_gauge), (&[1_040, 2_040][..], false));
+        let gauge = metric("tidemark_requests_active");
+        assert_eq!((&gauge.values[..], gauge.is_gauge), (&[1_002, 2_002][..], true));
         assert_eq!(metric("tidemark_body_pool_bytes").values, [1_080, 2_080]);
         assert_eq!(metric("tidemark_connections_open").values, [1_090, 2_090]);
         assert_eq!(metric("tidemark_points_written_ok_total").values, [1_010, 2_010]);
-        let mut names: Vec<_> = metrics.iter().map(|one| &one.name).collect();
+        let mut names: Vec<_> = metrics.iter().map(|entry| &entry.name).collect();
         names.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "duplicate metric name");
     }
 
     #[test]
-    fn numbers_under_the_same_name_and_tags_are_summed() {
+    fn statistics_with_equal_name_and_tags_are_summed() {
         let stats = |name, tag: &str, points, failures| TaggedStats {
             name,
             tags: vec![("bind", tag.to_owned()), ("database", "db".to_owned())],
             values: vec![("points", points), ("failures", failures)],
         };
-        let of_cores = vec![
+        let per_core = vec![
             vec![stats("udp", ":1", 1, 10), stats("udp", ":2", 2, 20)],
             vec![stats("udp", ":2", 3, 30), stats("graphite", ":2", 4, 40)],
         ];
-        let all: Vec<_> = summed(of_cores).into_iter().map(|one| (one.key, one.values)).collect();
+        let all: Vec<_> = sum_by_tags(per_core).into_iter().map(|entry| (entry.key, entry.values)).collect();
         let want =
             |key: &str, points, failures| (key.to_owned(), vec![("points", points), ("failures", failures)]);
         assert_eq!(all, [want("udp::1:db", 1, 10), want("udp::2:db", 5, 50), want("graphite::2:db", 4, 40)]);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidemark_config::Config;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::stats::{ShardStats, ShardsStats};
-use tidemark_engine::task::join::together;
+use tidemark_engine::task::join::join_all;
 use tidemark_meta::DatabaseInfo;
 
 use super::Statistic;
@@ -15,23 +15,23 @@ use crate::cores::Cores;
 pub const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
 
 /// The number of databases queried concurrently. There may be thousands, each with a small result.
-const DATABASES_AT_ONCE: usize = 64;
+const CONCURRENT_DATABASES: usize = 64;
 
 /// Returns the statistics of all databases and shards, grouped by database. Shards are omitted if their core
 /// returns an error.
 pub async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
-    let data = cores.view().current();
+    let meta = cores.view().current();
     let mut all = Vec::new();
-    for databases in data.databases.chunks(DATABASES_AT_ONCE) {
-        let asked = databases.iter().map(|database| found(cores, database));
-        for (database, found) in databases.iter().zip(together(asked.collect()).await) {
-            of_database(database, &found, config, &mut all);
+    for databases in meta.databases.chunks(CONCURRENT_DATABASES) {
+        let requests = databases.iter().map(|database| collect_shard_stats(cores, database));
+        for (database, collected) in databases.iter().zip(join_all(requests.collect()).await) {
+            append_database_statistics(database, &collected, config, &mut all);
         }
     }
     all
 }
 
-async fn found(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
+async fn collect_shard_stats(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
     let mut by_core: BTreeMap<usize, Vec<ShardRef>> = BTreeMap::new();
     for group in database.retention_policies.iter().flat_map(|policy| policy.live_groups()) {
         for shard in &group.shards {
@@ -40,47 +40,53 @@ async fn found(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
             }
         }
     }
-    let asked = by_core.into_iter().map(|(core, shards)| cores.shard_stats(core, shards));
-    let mut found = ShardsStats::default();
-    for of_core in together(asked.collect()).await {
-        match of_core {
-            Ok(of_core) => {
-                found.shards.extend(of_core.shards);
-                found.measurements.extend(of_core.measurements);
+    let requests = by_core.into_iter().map(|(core, shards)| cores.shard_stats(core, shards));
+    let mut collected = ShardsStats::default();
+    for core_stats in join_all(requests.collect()).await {
+        match core_stats {
+            Ok(core_stats) => {
+                collected.shards.extend(core_stats.shards);
+                collected.measurements.extend(core_stats.measurements);
             }
             Err(error) => tracing::warn!(%error, "failed to collect shard statistics from a core"),
         }
     }
-    found
+    collected
 }
 
-fn of_database(database: &DatabaseInfo, found: &ShardsStats, config: &Config, all: &mut Vec<Statistic>) {
-    let by_shard: BTreeMap<_, &ShardStats> = found.shards.iter().map(|stats| (stats.shard, stats)).collect();
+fn append_database_statistics(
+    database: &DatabaseInfo,
+    collected: &ShardsStats,
+    config: &Config,
+    out: &mut Vec<Statistic>,
+) {
+    let by_shard: BTreeMap<_, &ShardStats> =
+        collected.shards.iter().map(|stats| (stats.shard, stats)).collect();
     let mut series = 0;
     let mut shards = Vec::new();
     for policy in &database.retention_policies {
-        let mut most = 0;
+        let mut max_group_series = 0;
         for group in policy.live_groups() {
-            let known = || group.shards.iter().filter_map(|shard| by_shard.get(&shard.id).copied());
+            let group_stats = || group.shards.iter().filter_map(|shard| by_shard.get(&shard.id).copied());
             // Shards in a group hold disjoint series, but different groups mostly hold the same ones.
-            most = most.max(known().map(|stats| stats.series_now).sum::<u64>());
-            for stats in known() {
-                shards.extend(of_shard(&database.name, &policy.name, stats, config));
+            max_group_series = max_group_series.max(group_stats().map(|stats| stats.series_now).sum::<u64>());
+            for stats in group_stats() {
+                shards.extend(shard_statistics(&database.name, &policy.name, stats, config));
             }
         }
-        series += most;
+        series += max_group_series;
     }
-    all.push(Statistic {
+    out.push(Statistic {
         key: format!("database:{}", database.name),
         name: "database",
         tags: vec![("database", database.name.clone())],
-        values: vec![("numMeasurements", found.measurements.len() as i64), ("numSeries", series as i64)],
+        values: vec![("numMeasurements", collected.measurements.len() as i64), ("numSeries", series as i64)],
     });
-    all.append(&mut shards);
+    out.append(&mut shards);
 }
 
-fn of_shard(database: &str, policy: &str, stats: &ShardStats, config: &Config) -> [Statistic; 3] {
-    let path = config.data.dir.join(&stats.folder).display().to_string();
+fn shard_statistics(database: &str, policy: &str, stats: &ShardStats, config: &Config) -> [Statistic; 3] {
+    let path = config.data.dir.join(&stats.dir).display().to_string();
     let wal_path = match config.data.wal_dir.as_os_str().is_empty() {
         true => config.data.dir.join("wal"),
         false => config.data.wal_dir.clone(),
@@ -121,7 +127,7 @@ fn of_shard(database: &str, policy: &str, stats: &ShardStats, config: &Config) -
 mod tests {
     use std::sync::Arc;
 
-    use tidemark_config::Effective;
+    use tidemark_config::EffectiveConfig;
     use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
     use tidemark_engine::stats::ShardWrites;
     use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
@@ -137,7 +143,7 @@ mod tests {
                 start: 0,
                 end: 1,
                 deleted_at: (!is_live).then_some(1),
-                registrar: NodeId(1),
+                type_authority: NodeId(1),
                 shards: shards.iter().map(shard).collect(),
             })
         };
@@ -155,7 +161,7 @@ mod tests {
     fn stats(shard: u64, series_now: u64) -> ShardStats {
         ShardStats {
             shard: ShardId(shard),
-            folder: format!("data/7/{shard}"),
+            dir: format!("data/7/{shard}"),
             writes: ShardWrites { batches: 1, points: 2, values: 3, points_dropped: 4, points_full: 5 },
             cache_bytes_now: 6,
             tsm_files_now: 7,
@@ -164,8 +170,8 @@ mod tests {
         }
     }
 
-    fn told(configuration: &str, found: ShardsStats) -> Vec<Statistic> {
-        let config = Effective::from_text(configuration, |_| None).unwrap().config().unwrap();
+    fn build_statistics(configuration: &str, collected: ShardsStats) -> Vec<Statistic> {
+        let config = EffectiveConfig::from_text(configuration, |_| None).unwrap().config().unwrap();
         let week = policy("week", &[(1, true, &[1, 2]), (2, true, &[3, 4]), (3, false, &[5])]);
         let database = DatabaseInfo {
             id: DatabaseId(1),
@@ -175,15 +181,15 @@ mod tests {
             continuous_queries: Vec::new(),
         };
         let mut all = Vec::new();
-        of_database(&database, &found, &config, &mut all);
+        append_database_statistics(&database, &collected, &config, &mut all);
         all
     }
 
-    const PLAIN: &str = "[meta]\ndir = \"/m\"\n[data]\ndir = \"/d\"\n";
+    const BASE_CONFIG: &str = "[meta]\ndir = \"/m\"\n[data]\ndir = \"/d\"\n";
 
     #[test]
-    fn a_database_has_the_series_of_the_fullest_group_of_each_policy() {
-        let found = ShardsStats {
+    fn series_count_sums_the_largest_group_of_each_policy() {
+        let collected = ShardsStats {
             shards: vec![
                 stats(1, 10),
                 stats(2, 20),
@@ -194,11 +200,14 @@ mod tests {
             ],
             measurements: [1, 2, 3].into(),
         };
-        let all = told(PLAIN, found);
+        let all = build_statistics(BASE_CONFIG, collected);
         assert_eq!((all[0].key.as_str(), all[0].name), ("database:db", "database"));
         assert_eq!(all[0].tags, [("database", "db".to_owned())]);
         assert_eq!(all[0].values, [("numMeasurements", 3), ("numSeries", 30 + 300)]);
-        let ids = all.iter().filter(|one| one.name == "shard").map(|one| one.tags[2].1.as_str());
+        let ids = all
+            .iter()
+            .filter(|statistic| statistic.name == "shard")
+            .map(|statistic| statistic.tags[2].1.as_str());
         assert_eq!(
             ids.collect::<Vec<_>>(),
             ["1", "2", "3", "4", "6"],
@@ -207,13 +216,16 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_told_with_its_place_and_what_it_holds() {
-        let all = told(PLAIN, ShardsStats { shards: vec![stats(6, 1)], ..ShardsStats::default() });
-        let names: Vec<_> = all.iter().map(|one| one.name).collect();
+    fn shard_statistics_have_paths_and_values() {
+        let all = build_statistics(
+            BASE_CONFIG,
+            ShardsStats { shards: vec![stats(6, 1)], ..ShardsStats::default() },
+        );
+        let names: Vec<_> = all.iter().map(|statistic| statistic.name).collect();
         assert_eq!(names, NAMES, "NAMES should list every statistic");
-        for one in &all[1..] {
-            assert_eq!(one.key, format!("{}:/d/data/7/6:6", one.name));
-            let tags = one.tags.iter().map(|(name, value)| format!("{name}={value}"));
+        for statistic in &all[1..] {
+            assert_eq!(statistic.key, format!("{}:/d/data/7/6:6", statistic.name));
+            let tags = statistic.tags.iter().map(|(name, value)| format!("{name}={value}"));
             assert_eq!(
                 tags.collect::<Vec<_>>().join(" "),
                 "database=db engine=tsm1 id=6 path=/d/data/7/6 retentionPolicy=year walPath=/d/wal"
@@ -236,8 +248,11 @@ mod tests {
         );
         assert_eq!(cache.values, [("memBytes", 6), ("writeOk", 1)]);
         assert_eq!(files.values, [("diskBytes", 8), ("numFiles", 7)]);
-        let elsewhere = format!("{PLAIN}wal-dir = \"/w\"\n");
-        let all = told(&elsewhere, ShardsStats { shards: vec![stats(6, 1)], ..ShardsStats::default() });
+        let with_wal_dir = format!("{BASE_CONFIG}wal-dir = \"/w\"\n");
+        let all = build_statistics(
+            &with_wal_dir,
+            ShardsStats { shards: vec![stats(6, 1)], ..ShardsStats::default() },
+        );
         assert_eq!(all[1].tags[5], ("walPath", "/w".to_owned()));
     }
 }

@@ -26,14 +26,14 @@ pub mod tsm1;
 
 pub use backup::create::{backup, is_backup, is_data_directory};
 pub use backup::restore::restore;
-pub use export::move_out;
-pub use import::move_in;
+pub use export::export_influxdb;
+pub use import::import_influxdb;
 pub use inspect::inspect;
 
 /// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;
 
 /// Returns a function that prefixes an error with `path`.
-fn named<E: std::fmt::Display>(path: &std::path::Path) -> impl Fn(E) -> String + '_ {
+fn with_path<E: std::fmt::Display>(path: &std::path::Path) -> impl Fn(E) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }

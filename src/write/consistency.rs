@@ -46,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_read_in_any_case_and_others_refused() {
+    fn parsing_ignores_case_and_rejects_unknown_levels() {
         assert_eq!(Consistency::from_token(""), Some(Consistency::One));
         assert_eq!(Consistency::from_token("QUORUM"), Some(Consistency::Quorum));
         assert_eq!(Consistency::from_token("two"), None);
     }
 
     #[test]
-    fn a_quorum_is_more_than_half() {
+    fn quorum_is_a_majority() {
         let required = |level: Consistency| (1..=5).map(|owners| level.required(owners)).collect::<Vec<_>>();
         assert_eq!(required(Consistency::Quorum), [1, 2, 2, 3, 3]);
         assert_eq!(required(Consistency::All), [1, 2, 3, 4, 5]);

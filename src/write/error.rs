@@ -31,11 +31,11 @@ pub enum WriteError {
     /// Temporary overload, such as a full queue. A retry may succeed soon.
     Busy(String),
     /// The node is shutting down, or accepts no writes until an operator intervenes.
-    Refused(String),
+    Unavailable(String),
     /// The replicas did not respond in time. The data may have been stored.
     Timeout,
     /// Too few replicas accepted the write. They keep it, and the others receive it later.
-    Unreached(String),
+    ConsistencyNotMet(String),
     /// Any other error, with its message.
     Failed(String),
 }
@@ -43,10 +43,10 @@ pub enum WriteError {
 /// `Retry-After` for errors that should clear soon.
 const BUSY_RETRY_SECONDS: u32 = 1;
 /// `Retry-After` for errors that need an operator.
-const REFUSED_RETRY_SECONDS: u32 = 10;
+const UNAVAILABLE_RETRY_SECONDS: u32 = 10;
 
 /// Phrases on which Telegraf's `influxdb` output discards a batch (`plugins/outputs/influxdb/http.go`).
-const FINAL_PHRASES: [&str; 5] = [
+const DISCARD_PHRASES: [&str; 5] = [
     "partial write",
     "unable to parse",
     "points beyond retention policy",
@@ -57,7 +57,9 @@ const FINAL_PHRASES: [&str; 5] = [
 impl WriteError {
     /// Some replicas have the points, or will get them, but fewer than the consistency level requires.
     pub(super) fn too_few_replicas() -> Self {
-        Self::Unreached("write failed: too few replicas responded for the consistency level".to_owned())
+        Self::ConsistencyNotMet(
+            "write failed: too few replicas responded for the consistency level".to_owned(),
+        )
     }
 
     /// Returns a retryable error, because a retry is routed with newer metadata.
@@ -75,7 +77,7 @@ impl WriteError {
             | Self::InvalidPrecision(_)
             | Self::Unparsable(_)
             | Self::Partial { .. } => 400,
-            Self::Busy(_) | Self::Refused(_) | Self::Timeout | Self::Unreached(_) => 503,
+            Self::Busy(_) | Self::Unavailable(_) | Self::Timeout | Self::ConsistencyNotMet(_) => 503,
             Self::RetentionPolicyNotFound(_) | Self::Failed(_) => 500,
         }
     }
@@ -83,8 +85,8 @@ impl WriteError {
     /// Returns the `Retry-After` value in seconds, if the response has one.
     pub fn retry_after(&self) -> Option<u32> {
         match self {
-            Self::Busy(_) | Self::Timeout | Self::Unreached(_) => Some(BUSY_RETRY_SECONDS),
-            Self::Refused(_) => Some(REFUSED_RETRY_SECONDS),
+            Self::Busy(_) | Self::Timeout | Self::ConsistencyNotMet(_) => Some(BUSY_RETRY_SECONDS),
+            Self::Unavailable(_) => Some(UNAVAILABLE_RETRY_SECONDS),
             _ => None,
         }
     }
@@ -104,10 +106,13 @@ impl fmt::Display for WriteError {
             Self::Unparsable(text) | Self::TooLarge(text) => f.write_str(text),
             Self::Partial { reason, dropped, .. } => write!(f, "partial write: {reason} dropped={dropped}"),
             Self::Timeout => f.write_str("timeout"),
-            Self::Busy(reason) | Self::Refused(reason) | Self::Unreached(reason) | Self::Failed(reason) => {
+            Self::Busy(reason)
+            | Self::Unavailable(reason)
+            | Self::ConsistencyNotMet(reason)
+            | Self::Failed(reason) => {
                 // A reason may quote a path, a name or another node's error.
                 let hyphenate = |text: String, phrase: &&str| text.replace(phrase, &phrase.replace(' ', "-"));
-                f.write_str(&FINAL_PHRASES.iter().fold(reason.clone(), hyphenate))
+                f.write_str(&DISCARD_PHRASES.iter().fold(reason.clone(), hyphenate))
             }
         }
     }
@@ -120,7 +125,7 @@ impl From<Error> for WriteError {
         match error {
             Error::Full { .. } => Self::Busy(error.to_string()),
             Error::ReadOnly { .. } | Error::DiskFull { .. } | Error::Closed => {
-                Self::Refused(error.to_string())
+                Self::Unavailable(error.to_string())
             }
             Error::Limit { .. } => Self::TooLarge(format!("{error}; send smaller batches")),
             Error::Cancelled => Self::Timeout,
@@ -134,7 +139,7 @@ impl From<MetaError> for WriteError {
         match error {
             MetaError::DatabaseNotFound(name) => Self::DatabaseNotFound(name),
             MetaError::RetentionPolicyNotFound(name) => Self::RetentionPolicyNotFound(name),
-            MetaError::Unavailable(reason) => Self::Refused(reason),
+            MetaError::Unavailable(reason) => Self::Unavailable(reason),
             error => Self::Failed(error.to_string()),
         }
     }
@@ -146,7 +151,7 @@ mod tests {
 
     /// Clients match on these statuses and messages, so they must be exact.
     #[test]
-    fn every_error_has_the_status_and_the_words_clients_know() {
+    fn errors_have_influxdb_statuses_and_messages() {
         let check = |error: WriteError, status: u16, text: &str| {
             assert_eq!((error.status(), error.to_string().as_str()), (status, text));
         };
@@ -197,7 +202,7 @@ mod tests {
     fn should_be_retried(error: &WriteError) -> (bool, bool) {
         use WriteError::*;
         match error {
-            Busy(_) | Refused(_) | Timeout | Unreached(_) | Failed(_) => (true, true),
+            Busy(_) | Unavailable(_) | Timeout | ConsistencyNotMet(_) | Failed(_) => (true, true),
             DatabaseRequired | InvalidConsistency | InvalidPrecision(_) | Unparsable(_) | Partial { .. } => {
                 (false, false)
             }
@@ -211,15 +216,15 @@ mod tests {
 
     #[test]
     fn telegraf_keeps_its_batch_on_every_retryable_error() {
-        let text = || format!("node 2: {}", FINAL_PHRASES.join(", "));
+        let text = || format!("node 2: {}", DISCARD_PHRASES.join(", "));
         let engine = [
             Error::Corrupted { file: text(), offset: 0, what: text() },
             Error::Io { operation: "write".into(), path: text(), errno: libc::EIO },
             Error::ReadOnly { reason: text() },
             Error::DiskFull { free_bytes: 0 },
             Error::Full { what: text().into() },
-            Error::Limit { name: text().into(), wanted: 2, max: 1 },
-            Error::Budget { wanted: 2, max: 1 },
+            Error::Limit { name: text().into(), requested: 2, max: 1 },
+            Error::Budget { requested: 2, max: 1 },
             Error::Cancelled,
             Error::Closed,
             Error::Invalid(text()),
@@ -236,7 +241,7 @@ mod tests {
             WriteError::InvalidPrecision("x".into()),
             WriteError::Unparsable(text()),
             WriteError::Partial { reason: text(), dropped: 1, written: 1 },
-            WriteError::Unreached(text()),
+            WriteError::ConsistencyNotMet(text()),
             WriteError::too_few_replicas(),
             WriteError::shard_dropped(),
         ];
@@ -247,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_succeed_later_says_when_to_come_again() {
+    fn retryable_errors_set_retry_after() {
         let full = WriteError::from(Error::Full { what: "write pool".into() });
         assert_eq!((full.status(), full.retry_after()), (503, Some(1)));
         let read_only = WriteError::from(Error::ReadOnly { reason: "sync failed".into() });

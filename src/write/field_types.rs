@@ -10,29 +10,29 @@ use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
 use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::store::WriteOutcome;
 
-use super::{Routed, WriteError};
+use super::{RoutedBatch, WriteError};
 
 /// The source of authoritative field types.
-pub trait Registrar {
-    async fn decide(
+pub trait TypeAuthority {
+    async fn resolve_types(
         &self,
-        routed: &Routed,
-        asked: Vec<FieldDefinition>,
+        routed: &RoutedBatch,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError>;
 }
 
 /// Removes the rows with conflicting field types and reports them in the outcome. Fails if the types cannot
 /// be resolved; the batch must then not be sent.
 pub async fn check(
-    routed: &mut Routed,
+    routed: &mut RoutedBatch,
     types: &RefCell<FieldTypes>,
-    registrar: &impl Registrar,
+    authority: &impl TypeAuthority,
 ) -> Result<WriteOutcome, WriteError> {
     let group: ShardGroupId = routed.write.group;
     let unknown = types.borrow().unknown(group, &routed.write.batch);
-    for asked in unknown {
-        let decided = look_up(types, || registrar.decide(routed, asked.clone())).await?;
-        types.borrow_mut().learn(group, &decided);
+    for requested in unknown {
+        let resolved = look_up(types, || authority.resolve_types(routed, requested.clone())).await?;
+        types.borrow_mut().insert(group, &resolved);
     }
     Ok(types.borrow().admit(group, &mut routed.write.batch).into())
 }

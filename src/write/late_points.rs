@@ -11,9 +11,9 @@
 
 use std::cell::{Cell, RefCell};
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::TimeRange;
-use tidemark_line_protocol::{Flow, Point, Refusal, Sink};
+use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
 
 use crate::cores::Cores;
 use crate::cores::request::{LateMark, LateWatch};
@@ -24,9 +24,9 @@ const RANGES_MAX: usize = 256;
 
 /// A sorted set of at most [`RANGES_MAX`] disjoint time ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ranges(Vec<TimeRange>);
+pub struct TimeRangeSet(Vec<TimeRange>);
 
-impl Ranges {
+impl TimeRangeSet {
     pub fn new(ranges: &[TimeRange]) -> Self {
         let mut all = Self::default();
         ranges.iter().for_each(|range| all.add(*range));
@@ -53,26 +53,26 @@ impl Ranges {
         let end = touched.last().map_or(range.end, |last| last.end.max(range.end));
         self.0.splice(from..to, [TimeRange::new(start, end)]);
         if self.0.len() > RANGES_MAX {
-            self.join_nearest();
+            self.merge_closest();
         }
     }
 
     /// Subtracts a range from the set.
     pub fn remove(&mut self, range: TimeRange) {
-        let cut = self.0.iter().flat_map(|known| {
+        let remaining = self.0.iter().flat_map(|known| {
             let before = TimeRange::new(known.start, known.end.min(range.start));
-            let behind = TimeRange::new(known.start.max(range.end), known.end);
-            if known.overlaps(&range) { [Some(before), Some(behind)] } else { [Some(*known), None] }
+            let after = TimeRange::new(known.start.max(range.end), known.end);
+            if known.overlaps(&range) { [Some(before), Some(after)] } else { [Some(*known), None] }
         });
-        self.0 = cut.flatten().filter(|range| !range.is_empty()).collect();
+        self.0 = remaining.flatten().filter(|range| !range.is_empty()).collect();
     }
 
     /// Removes everything before `time`.
-    pub fn forget_before(&mut self, time: i64) {
+    pub fn remove_before(&mut self, time: i64) {
         self.remove(TimeRange::new(i64::MIN, time));
     }
 
-    fn join_nearest(&mut self) {
+    fn merge_closest(&mut self) {
         let gap = |pair: &[TimeRange]| i128::from(pair[1].start) - i128::from(pair[0].end);
         let nearest = (0..self.0.len() - 1).min_by_key(|&at| gap(&self.0[at..at + 2]));
         if let Some(at) = nearest {
@@ -82,8 +82,8 @@ impl Ranges {
     }
 }
 
-coded_struct!(LateWatch { number, database, retention_policy, measurement, before, grain });
-coded_struct!(LateMark { number, ranges });
+binary_struct!(LateWatch { id, database, retention_policy, measurement, before, grain });
+binary_struct!(LateMark { watch_id, ranges });
 
 impl LateWatch {
     /// Returns the start of the range of length `grain` that holds `time`.
@@ -113,21 +113,21 @@ pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<
 
 /// One core's watches and the ranges recorded for each.
 #[derive(Default)]
-pub struct Late {
-    watched: RefCell<Vec<(LateWatch, Ranges)>>,
+pub struct LateTracker {
+    watched: RefCell<Vec<(LateWatch, TimeRangeSet)>>,
     /// Incremented by every exchange.
     generation: Cell<u64>,
 }
 
-impl Late {
+impl LateTracker {
     /// Replaces the watches and returns the marks recorded for the previous ones.
     pub fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
         self.generation.set(self.generation.get() + 1);
-        let watches = watches.into_iter().map(|watch| (watch, Ranges::default())).collect();
-        let former = self.watched.replace(watches).into_iter();
-        former
-            .filter(|(_, noted)| !noted.is_empty())
-            .map(|(watch, noted)| LateMark { number: watch.number, ranges: noted.0 })
+        let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
+        let previous = self.watched.replace(watches).into_iter();
+        previous
+            .filter(|(_, recorded)| !recorded.is_empty())
+            .map(|(watch, recorded)| LateMark { watch_id: watch.id, ranges: recorded.0 })
             .collect()
     }
 
@@ -136,7 +136,7 @@ impl Late {
     }
 
     /// Returns whether a point with timestamp `earliest` may be late for any watch.
-    pub fn concerns(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
+    pub fn may_be_late(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
         self.watched.borrow().iter().any(|(watch, _)| {
             earliest < watch.late_before(now)
                 && watch.database == database
@@ -145,14 +145,19 @@ impl Late {
     }
 
     /// Returns a sink that records the late points of a body when it is parsed again.
-    pub fn noting<'a>(&'a self, database: &'a str, retention_policy: &'a str, now: i64) -> Noting<'a> {
-        Noting { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
+    pub fn recorder<'a>(
+        &'a self,
+        database: &'a str,
+        retention_policy: &'a str,
+        now: i64,
+    ) -> LateRecorder<'a> {
+        LateRecorder { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
     }
 }
 
 /// Records the late points of one body.
-pub struct Noting<'a> {
-    late: &'a Late,
+pub struct LateRecorder<'a> {
+    late: &'a LateTracker,
     database: &'a str,
     retention_policy: &'a str,
     /// When the body was received, ns.
@@ -162,8 +167,8 @@ pub struct Noting<'a> {
     shapes: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
-impl Noting<'_> {
-    pub fn note(&mut self, point: &Point<'_>) {
+impl LateRecorder<'_> {
+    pub fn record(&mut self, point: &Point<'_>) {
         let mut watched = self.late.watched.borrow_mut();
         if self.generation != self.late.generation.get() {
             self.generation = self.late.generation.get();
@@ -173,7 +178,7 @@ impl Noting<'_> {
         if self.shapes.len() <= shape {
             self.shapes.resize(shape + 1, None);
         }
-        let of_measurement = self.shapes[shape].get_or_insert_with(|| {
+        let shape_watches = self.shapes[shape].get_or_insert_with(|| {
             let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
                 watch.database == self.database
                     && watch.retention_policy == self.retention_policy
@@ -181,27 +186,27 @@ impl Noting<'_> {
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
-        for (at, last) in of_measurement {
-            let (watch, noted) = &mut watched[*at];
+        for (at, last) in shape_watches {
+            let (watch, recorded) = &mut watched[*at];
             if last.contains(point.timestamp) {
                 continue;
             }
             let start = watch.grain_start(point.timestamp);
             *last = TimeRange::new(start, start.saturating_add(watch.grain.max(1)));
             if point.timestamp < watch.late_before(self.now) {
-                noted.add(*last);
+                recorded.add(*last);
             }
         }
     }
 }
 
-impl Sink for Noting<'_> {
+impl Sink for LateRecorder<'_> {
     fn point(&mut self, point: &Point<'_>) -> Flow {
-        self.note(point);
+        self.record(point);
         Flow::Continue
     }
 
-    fn refuse(&mut self, _: u32, _: &Refusal<'_>) {}
+    fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
 }
 
 #[cfg(test)]
@@ -215,21 +220,21 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_become_one() {
-        let mut all = Ranges::default();
+    fn adjacent_ranges_are_merged() {
+        let mut all = TimeRangeSet::default();
         for (start, end) in [(10, 20), (40, 50), (20, 30), (0, 5), (45, 60), (7, 7)] {
             all.add(TimeRange::new(start, end));
         }
         assert_eq!(all.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
         all.remove(TimeRange::new(15, 45));
         assert_eq!(all.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
-        all.forget_before(12);
+        all.remove_before(12);
         assert_eq!(all.0, ranges(&[(12, 15), (45, 60)]));
     }
 
     #[test]
-    fn too_many_ranges_join_their_neighbours_and_lose_nothing() {
-        let mut all = Ranges::default();
+    fn excess_ranges_are_merged_without_losing_coverage() {
+        let mut all = TimeRangeSet::default();
         for at in 0..10_000 {
             all.add(TimeRange::new(at * 10, at * 10 + 1 + at % 7));
         }
@@ -237,35 +242,35 @@ mod tests {
         assert!((0..10_000).all(|at| all.0.iter().any(|range| range.contains(at * 10))));
     }
 
-    fn write(late: &Late, body: &str, now: i64) {
+    fn write(late: &LateTracker, body: &str, now: i64) {
         let options =
             Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
         let mut parser = Parser::new(options, Scratch::default());
-        parser.step(body.as_bytes(), &mut late.noting("db", "rp", now), usize::MAX);
+        parser.step(body.as_bytes(), &mut late.recorder("db", "rp", now), usize::MAX);
     }
 
     #[test]
-    fn only_late_points_of_what_is_watched_are_noted() {
+    fn only_late_points_of_watched_sources_are_recorded() {
         let watch = |number, measurement: Option<&str>| LateWatch {
-            number,
+            id: number,
             database: "db".into(),
             retention_policy: "rp".into(),
             measurement: measurement.map(Into::into),
             before: 100,
             grain: 10,
         };
-        let late = Late::default();
+        let late = LateTracker::default();
         assert_eq!(late.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
-        assert!(late.concerns("db", "rp", 99, 0));
-        assert!(!late.concerns("db", "rp", 100, 0) && !late.concerns("db", "other", 0, 0));
+        assert!(late.may_be_late("db", "rp", 99, 0));
+        assert!(!late.may_be_late("db", "rp", 100, 0) && !late.may_be_late("db", "other", 0, 0));
         write(&late, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
         let mut marks = late.exchange(vec![]);
-        marks.sort_by_key(|mark| mark.number);
+        marks.sort_by_key(|mark| mark.watch_id);
         assert_eq!(
             marks,
             vec![
-                LateMark { number: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
-                LateMark { number: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
+                LateMark { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
+                LateMark { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
             ]
         );
         write(&late, "m v=1 5\n", 0);
@@ -273,22 +278,22 @@ mod tests {
     }
 
     #[test]
-    fn an_outdated_watch_records_points_whose_window_has_ended() {
+    fn outdated_watch_records_points_of_ended_windows() {
         let (database, retention_policy) = ("db".into(), "rp".into());
-        let late = Late::default();
+        let late = LateTracker::default();
         late.exchange(vec![LateWatch {
-            number: 0,
+            id: 0,
             database,
             retention_policy,
             measurement: None,
             before: 103,
             grain: 10,
         }]);
-        assert!(late.concerns("db", "rp", 152, 155) && !late.concerns("db", "rp", 153, 155));
+        assert!(late.may_be_late("db", "rp", 152, 155) && !late.may_be_late("db", "rp", 153, 155));
         write(&late, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
         assert_eq!(
             late.exchange(vec![]),
-            [LateMark { number: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
+            [LateMark { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
         );
     }
 }

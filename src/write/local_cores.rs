@@ -7,14 +7,14 @@ use std::sync::Arc;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
-use tidemark_engine::task::join::together;
-use tidemark_meta::{Command, Data, MetaError};
+use tidemark_engine::task::join::join_all;
+use tidemark_meta::{ClusterMeta, Command, MetaError};
 
-use super::replicas::Local;
-use super::{Backend, Consistency, Routed, WriteError};
+use super::replicas::LocalReplica;
+use super::{Backend, Consistency, RoutedBatch, WriteError};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
-use crate::cores::{Cores, UnderWay};
+use crate::cores::{Cores, InFlightWrites};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -29,48 +29,52 @@ impl LocalCores {
     }
 }
 
-impl Local for LocalCores {
-    fn under_way(&self) -> &UnderWay {
-        self.cores.under_way()
+impl LocalReplica for LocalCores {
+    fn in_flight(&self) -> &InFlightWrites {
+        self.cores.in_flight()
     }
 
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         self.cores.field_types()
     }
 
-    async fn make_group(
+    async fn create_group(
         &self,
         database: &str,
         policy: &str,
         timestamp: i64,
-        silent: Vec<NodeId>,
+        unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError> {
         let command = Command::CreateShardGroup {
             database: database.to_owned(),
             retention_policy: policy.to_owned(),
             timestamp,
-            slices: self.slices,
-            silent,
+            shards_per_node: self.slices,
+            unreachable,
         };
         self.cores.propose(command).await.map(|_| ())
     }
 
-    async fn move_registrar(&self, group: ShardGroupId, silent: Vec<NodeId>) -> Result<(), MetaError> {
-        self.cores.propose(Command::MoveRegistrar { group, silent }).await.map(|_| ())
+    async fn move_type_authority(
+        &self,
+        group: ShardGroupId,
+        unreachable: Vec<NodeId>,
+    ) -> Result<(), MetaError> {
+        self.cores.propose(Command::MoveTypeAuthority { group, unreachable }).await.map(|_| ())
     }
 
     async fn register_fields(
         &self,
         nodes: &dyn Nodes,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, String> {
-        field_types::decide(&self.cores, nodes, group, asked).await
+        field_types::assign_types(&self.cores, nodes, group, requested).await
     }
 }
 
 impl Backend for LocalCores {
-    fn catalogue(&self) -> Arc<Data> {
+    fn metadata(&self) -> Arc<ClusterMeta> {
         self.cores.view().current()
     }
 
@@ -80,7 +84,7 @@ impl Backend for LocalCores {
         policy: &str,
         timestamp: i64,
     ) -> Result<(), MetaError> {
-        self.make_group(database, policy, timestamp, Vec::new()).await
+        self.create_group(database, policy, timestamp, Vec::new()).await
     }
 
     fn version(&self) -> (u64, u64) {
@@ -88,13 +92,17 @@ impl Backend for LocalCores {
     }
 
     /// Sends one request to each core that owns any of the shards.
-    async fn write(&self, batches: Vec<Routed>, _: Consistency) -> Vec<Result<WriteOutcome, WriteError>> {
+    async fn write(
+        &self,
+        batches: Vec<RoutedBatch>,
+        _: Consistency,
+    ) -> Vec<Result<WriteOutcome, WriteError>> {
         let mut results: Vec<_> = batches.iter().map(|_| Err(WriteError::Timeout)).collect();
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();
         for (at, routed) in batches.into_iter().enumerate() {
             let Some(core) = self.cores.core_of(routed.shard()) else {
                 let shard = routed.write.shard;
-                results[at] = Err(WriteError::Refused(format!("shard {shard} is on other nodes")));
+                results[at] = Err(WriteError::Unavailable(format!("shard {shard} is on other nodes")));
                 continue;
             };
             match by_core.iter_mut().find(|(known, ..)| *known == core) {
@@ -108,7 +116,7 @@ impl Backend for LocalCores {
         let calls = by_core.into_iter().map(|(core, positions, writes)| async move {
             (positions, self.cores.write(core, writes).await)
         });
-        for (positions, written) in together(calls.collect()).await {
+        for (positions, written) in join_all(calls.collect()).await {
             match written {
                 Ok(outcomes) => {
                     positions.into_iter().zip(outcomes).for_each(|(at, outcome)| results[at] = Ok(outcome));
@@ -119,7 +127,7 @@ impl Backend for LocalCores {
         results
     }
 
-    async fn give_way(&self) {
+    async fn yield_now(&self) {
         futures_lite::future::yield_now().await;
     }
 }

@@ -34,36 +34,36 @@ use std::sync::Arc;
 
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
-use tidemark_meta::{Data, MetaError};
-use tidemark_runtime::retention_clock::settled;
+use tidemark_meta::{ClusterMeta, MetaError};
+use tidemark_runtime::retention_clock::retention_time;
 
-use router::{Drops, Router};
-use stream_queue::Turns;
+use router::{DroppedPoints, Router};
+use stream_queue::StreamQueue;
 
 pub use consistency::Consistency;
 pub use error::WriteError;
-pub use late_points::Late;
+pub use late_points::LateTracker;
 pub use local_cores::LocalCores;
-pub use rejects::{Rejects, Senders};
+pub use rejects::{RejectCollector, Senders};
 pub use replicas::Replicas;
-pub use router::Routed;
-pub use streaming::Early;
+pub use router::RoutedBatch;
+pub use streaming::StreamingWrite;
 pub use subscription_tap::Taps;
 
 /// The server's write backend.
-pub type Owners = Replicas<LocalCores>;
+pub type WriteBackend = Replicas<LocalCores>;
 
 /// Bytes parsed before yielding. This takes well under a millisecond, even on the parser's slow path.
-const SLICE_BYTES: usize = 64 << 10;
+const BYTES_PER_YIELD: usize = 64 << 10;
 /// Points from other protocols that are routed before yielding.
-const SLICE_POINTS: usize = 1_000;
+const POINTS_PER_YIELD: usize = 1_000;
 /// Sets of write buffers that each core retains for reuse.
-const SPARE_MAX: usize = 4;
+const POOLED_BUFFERS_MAX: usize = 4;
 
 /// The node services that the write path depends on.
 pub trait Backend {
     /// Returns this core's view of the cluster metadata.
-    fn catalogue(&self) -> Arc<Data>;
+    fn metadata(&self) -> Arc<ClusterMeta>;
 
     /// Creates the shard group that contains `timestamp`. On success, [`metadata`](Self::metadata) includes
     /// it.
@@ -77,12 +77,12 @@ pub trait Backend {
     /// batch is durable on as many replicas as `consistency` requires.
     async fn write(
         &self,
-        batches: Vec<Routed>,
+        batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>>;
 
     /// Lets other tasks run.
-    async fn give_way(&self);
+    async fn yield_now(&self);
 }
 
 /// The destination and parsing options of a write.
@@ -127,7 +127,7 @@ enum Body<'b> {
 
 /// Buffers that are reused across writes.
 #[derive(Default)]
-struct Spare {
+struct WriteBuffers {
     scratch: Scratch,
     router: Router,
 }
@@ -135,22 +135,22 @@ struct Spare {
 /// The write path of one core.
 pub struct Writer<B> {
     backend: B,
-    spare: RefCell<Vec<Spare>>,
+    buffers: RefCell<Vec<WriteBuffers>>,
     /// The active streaming writes.
-    turns: Turns,
+    streams: StreamQueue,
     /// Whether the one-time messages about truncated names and invalid UTF-8 were logged.
-    has_told_of_cut: Cell<bool>,
-    has_told_of_encoding: Cell<bool>,
-    pub late: Late,
+    has_logged_truncation: Cell<bool>,
+    has_logged_encoding: Cell<bool>,
+    pub late: LateTracker,
     pub taps: Taps,
-    pub rejects: Rejects,
+    pub rejects: RejectCollector,
 }
 
 impl<B: Backend> Writer<B> {
     pub fn new(backend: B) -> Self {
-        let (spare, turns, has_told_of_cut, has_told_of_encoding) = Default::default();
+        let (buffers, streams, has_logged_truncation, has_logged_encoding) = Default::default();
         let (late, taps, rejects) = Default::default();
-        Self { backend, spare, turns, has_told_of_cut, has_told_of_encoding, late, taps, rejects }
+        Self { backend, buffers, streams, has_logged_truncation, has_logged_encoding, late, taps, rejects }
     }
 
     pub fn backend(&self) -> &B {
@@ -159,10 +159,10 @@ impl<B: Backend> Writer<B> {
 
     /// Stores all valid points of `body`. They are durable on success.
     pub async fn write_lines(&self, request: &WriteRequest<'_>, body: &[u8]) -> Result<Written, WriteError> {
-        let mut spare = self.take_spare();
-        let result = self.write_with(request, body, &mut spare).await;
-        self.tell(request, Body::Lines(body), &mut spare).await;
-        self.keep_spare(spare);
+        let mut buffers = self.take_buffers();
+        let result = self.write_with(request, body, &mut buffers).await;
+        self.notify_observers(request, Body::Lines(body), &mut buffers).await;
+        self.return_buffers(buffers);
         result
     }
 
@@ -173,18 +173,18 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         points: &Points,
     ) -> Result<Written, WriteError> {
-        if let Some(name) = points.cut_name()
-            && !self.has_told_of_cut.replace(true)
+        if let Some(name) = points.trimmed_name()
+            && !self.has_logged_truncation.replace(true)
         {
             tracing::info!(
                 name,
                 "removed trailing backslashes from a name; this message is logged only once"
             );
         }
-        let mut spare = self.take_spare();
-        let result = self.route(request, points, &mut spare.router).await;
-        self.tell(request, Body::Points(points), &mut spare).await;
-        self.keep_spare(spare);
+        let mut buffers = self.take_buffers();
+        let result = self.route(request, points, &mut buffers.router).await;
+        self.notify_observers(request, Body::Points(points), &mut buffers).await;
+        self.return_buffers(buffers);
         result
     }
 
@@ -194,19 +194,19 @@ impl<B: Backend> Writer<B> {
         points: &Points,
         router: &mut Router,
     ) -> Result<Written, WriteError> {
-        router.begin(self.policy(request)?, settled(request.now));
+        router.begin(self.policy(request)?, retention_time(request.now));
         let mut at = 0;
-        self.read_to_end(request, router, |router| points.step(&mut at, router, SLICE_POINTS)).await?;
-        answer(router.points(), &router.drops, None)
+        self.read_to_end(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
+        build_result(router.points(), &router.drops, None)
     }
 
-    fn take_spare(&self) -> Spare {
-        self.spare.borrow_mut().pop().unwrap_or_default()
+    fn take_buffers(&self) -> WriteBuffers {
+        self.buffers.borrow_mut().pop().unwrap_or_default()
     }
 
-    fn keep_spare(&self, mut spare: Spare) {
-        if let Some(series) = spare.scratch.take_key_not_utf8()
-            && !self.has_told_of_encoding.replace(true)
+    fn return_buffers(&self, mut buffers: WriteBuffers) {
+        if let Some(series) = buffers.scratch.take_non_utf8_key()
+            && !self.has_logged_encoding.replace(true)
         {
             tracing::info!(
                 series,
@@ -214,9 +214,9 @@ impl<B: Backend> Writer<B> {
                  this message is logged only once"
             );
         }
-        let mut kept = self.spare.borrow_mut();
-        if kept.len() < SPARE_MAX {
-            kept.push(spare);
+        let mut pool = self.buffers.borrow_mut();
+        if pool.len() < POOLED_BUFFERS_MAX {
+            pool.push(buffers);
         }
     }
 
@@ -224,15 +224,15 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         body: &[u8],
-        spare: &mut Spare,
+        buffers: &mut WriteBuffers,
     ) -> Result<Written, WriteError> {
-        let Spare { scratch, router } = spare;
-        router.begin(self.policy(request)?, settled(request.now));
+        let WriteBuffers { scratch, router } = buffers;
+        router.begin(self.policy(request)?, retention_time(request.now));
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
-        self.read_to_end(request, router, |router| parser.step(body, router, SLICE_BYTES)).await?;
+        self.read_to_end(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
         let errors;
         (errors, *scratch) = parser.into_errors();
-        answer(router.points(), &router.drops, errors)
+        build_result(router.points(), &router.drops, errors)
     }
 
     /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not
@@ -250,12 +250,12 @@ impl<B: Backend> Writer<B> {
                     result = result.and(self.send(request, router).await);
                 }
                 Step::Paused => {
-                    if let Err(error) = self.make_group(request, router).await {
+                    if let Err(error) = self.create_missing_group(request, router).await {
                         router.skip_missing();
                         result = result.and(Err(error));
                     }
                 }
-                Step::More => self.backend.give_way().await,
+                Step::More => self.backend.yield_now().await,
                 Step::Done => break,
             }
         }
@@ -263,56 +263,57 @@ impl<B: Backend> Writer<B> {
     }
 
     /// Parses the body again if late-point watches or subscriptions need its points (step 6).
-    async fn tell(&self, request: &WriteRequest<'_>, body: Body<'_>, spare: &mut Spare) {
+    async fn notify_observers(&self, request: &WriteRequest<'_>, body: Body<'_>, buffers: &mut WriteBuffers) {
         if self.late.is_empty() && self.taps.is_empty() {
             return;
         }
-        let Some(earliest) = spare.router.earliest() else { return };
+        let Some(earliest) = buffers.router.earliest() else { return };
         let Ok(policy) = self.policy(request) else { return };
         let (database, policy) = (request.database, policy.name.as_str());
         // A write that failed may have stored some of its points.
-        let is_late = self.late.concerns(database, policy, earliest, request.now);
-        let is_wanted = spare.router.may_be_stored && self.taps.concerns(database, policy);
+        let is_late = self.late.may_be_late(database, policy, earliest, request.now);
+        let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(database, policy);
         if is_late {
-            self.read_again(request, body, spare, &mut self.late.noting(database, policy, request.now)).await;
+            self.reparse(request, body, buffers, &mut self.late.recorder(database, policy, request.now))
+                .await;
         }
-        if is_wanted {
-            let mut copying = subscription_tap::Copying::default();
-            self.read_again(request, body, spare, &mut copying).await;
-            self.taps.give(database, policy, &copying.into_lines());
+        if is_subscribed {
+            let mut collector = subscription_tap::LineCollector::default();
+            self.reparse(request, body, buffers, &mut collector).await;
+            self.taps.publish(database, policy, &collector.into_lines());
         }
     }
 
-    async fn read_again(
+    async fn reparse(
         &self,
         request: &WriteRequest<'_>,
         body: Body<'_>,
-        spare: &mut Spare,
+        buffers: &mut WriteBuffers,
         sink: &mut impl Sink,
     ) {
         let body = match body {
             Body::Lines(body) => body,
             Body::Points(points) => {
                 let mut at = 0;
-                while points.step(&mut at, sink, SLICE_POINTS) == Step::More {
-                    self.backend.give_way().await;
+                while points.step(&mut at, sink, POINTS_PER_YIELD) == Step::More {
+                    self.backend.yield_now().await;
                 }
                 return;
             }
         };
-        let mut parser = Parser::new(request.options(), std::mem::take(&mut spare.scratch));
-        while parser.step(body, sink, SLICE_BYTES) == Step::More {
-            self.backend.give_way().await;
+        let mut parser = Parser::new(request.options(), std::mem::take(&mut buffers.scratch));
+        while parser.step(body, sink, BYTES_PER_YIELD) == Step::More {
+            self.backend.yield_now().await;
         }
-        spare.scratch = parser.into_errors().1;
+        buffers.scratch = parser.into_errors().1;
     }
 
     fn policy(
         &self,
         request: &WriteRequest<'_>,
     ) -> Result<Arc<tidemark_meta::RetentionPolicyInfo>, WriteError> {
-        let catalogue = self.backend.catalogue();
-        let database = catalogue
+        let metadata = self.backend.metadata();
+        let database = metadata
             .database(request.database)
             .ok_or_else(|| WriteError::DatabaseNotFound(request.database.to_owned()))?;
         let name = match request.retention_policy {
@@ -324,8 +325,12 @@ impl<B: Backend> Writer<B> {
     }
 
     /// Creates the shard group that the router is waiting for.
-    async fn make_group(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
-        let Some(timestamp) = router.missing() else { return Ok(()) };
+    async fn create_missing_group(
+        &self,
+        request: &WriteRequest<'_>,
+        router: &mut Router,
+    ) -> Result<(), WriteError> {
+        let Some(timestamp) = router.take_missing() else { return Ok(()) };
         let policy = self.policy(request)?;
         if policy.group_at(timestamp).is_none() {
             self.backend.create_shard_group(request.database, &policy.name, timestamp).await?;
@@ -334,7 +339,7 @@ impl<B: Backend> Writer<B> {
         if policy.group_at(timestamp).is_none_or(|group| group.shards.is_empty()) {
             return Err(WriteError::Failed(format!("no shard group for timestamp {timestamp}")));
         }
-        router.renew(policy);
+        router.update_policy(policy);
         Ok(())
     }
 
@@ -344,34 +349,34 @@ impl<B: Backend> Writer<B> {
         let (batches, lines) = router.take(version, node);
         // A replica that rejects a batch gets it later as a hint.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
-        let mut failed = None;
+        let mut first_error = None;
         for (result, lines) in self.backend.write(batches, request.consistency).await.into_iter().zip(&lines)
         {
             router.may_be_stored |= match result {
-                Ok(_) | Err(WriteError::Unreached(_) | WriteError::Timeout) => true,
+                Ok(_) | Err(WriteError::ConsistencyNotMet(_) | WriteError::Timeout) => true,
                 // A cluster stores the rows that fit.
-                Err(WriteError::TooLarge(_)) => self.backend.catalogue().nodes.len() > 1,
+                Err(WriteError::TooLarge(_)) => self.backend.metadata().nodes.len() > 1,
                 Err(_) => false,
             };
             match result {
-                Ok(outcome) => router.note_outcome(lines, &outcome),
-                Err(error) => failed = failed.or(Some(error)),
+                Ok(outcome) => router.record_outcome(lines, &outcome),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        failed.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 }
 
 /// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors.
-fn answer(taken: u64, drops: &Drops, errors: Option<String>) -> Result<Written, WriteError> {
+fn build_result(routed: u64, drops: &DroppedPoints, errors: Option<String>) -> Result<Written, WriteError> {
     if let Some(reason) = drops.reason() {
         let reason = reason.to_owned();
-        let written = taken.saturating_sub(drops.count);
+        let written = routed.saturating_sub(drops.count);
         return Err(WriteError::Partial { reason, dropped: drops.count, written });
     }
     match errors {
-        Some(errors) if taken == 0 => Err(WriteError::Unparsable(errors)),
-        Some(reason) => Err(WriteError::Partial { reason, dropped: 0, written: taken }),
-        None => Ok(Written { points: taken }),
+        Some(errors) if routed == 0 => Err(WriteError::Unparsable(errors)),
+        Some(reason) => Err(WriteError::Partial { reason, dropped: 0, written: routed }),
+        None => Ok(Written { points: routed }),
     }
 }

@@ -12,9 +12,9 @@ use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::model::{Batch, BatchBuilder};
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
-use tidemark_line_protocol::{Flow, PASSING, Point, Refusal, Sink};
+use tidemark_line_protocol::{Flow, Point, Rejection, Sink, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;
-use tidemark_meta::{Data, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 /// The caller should send the batches at this count, because a body may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
@@ -30,7 +30,7 @@ pub const BEYOND_POLICY: &str = "points beyond retention policy";
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
     /// Points before this time are outside the retention policy.
-    oldest_kept: i64,
+    retention_cutoff: i64,
     /// The shard groups seen since the batches were last taken, in order of appearance.
     routes: Vec<Route>,
     /// Each group's start time and index in `routes`, sorted by start time.
@@ -41,20 +41,20 @@ pub struct Router {
     missing: Option<i64>,
     /// A group could not be created, so points without one are skipped for the rest of the body.
     skips_missing: bool,
-    batches: Vec<Building>,
+    batches: Vec<PendingBatch>,
     /// The number of batches in use. The rest are retained for their allocations.
     batch_count: usize,
     /// Indexed by the parser's series number.
-    places: Vec<Place>,
+    last_locations: Vec<SeriesLocation>,
     /// Maps (series, batch) to the series' position, for batches other than its most recent one.
-    elsewhere: HashMap<(u32, u32), u32>,
+    earlier_positions: HashMap<(u32, u32), u32>,
     /// Incremented whenever the batches are taken, which invalidates `last_locations`.
     epoch: u32,
     bytes: usize,
     points: u64,
     /// The earliest timestamp in the body.
     earliest: i64,
-    pub drops: Drops,
+    pub drops: DroppedPoints,
     /// A batch of this body is stored on some replica, or may be.
     pub may_be_stored: bool,
 }
@@ -70,7 +70,7 @@ struct Route {
 
 /// A batch under construction.
 #[derive(Default)]
-struct Building {
+struct PendingBatch {
     /// The index of the batch's shard group in `routes`.
     route: usize,
     /// The shard's position in its group.
@@ -85,7 +85,7 @@ struct Building {
 
 /// The most recent location of a series.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct SeriesLocation {
     epoch: u32,
     route: u32,
     batch: u32,
@@ -93,7 +93,7 @@ struct Place {
 }
 
 /// A finished batch and its destination shard.
-pub struct Routed {
+pub struct RoutedBatch {
     pub write: ShardWrite,
     /// The shard group as of routing, or as of the last `refresh_owners`.
     pub group: Arc<ShardGroupInfo>,
@@ -101,14 +101,14 @@ pub struct Routed {
     position: usize,
 }
 
-impl Routed {
+impl RoutedBatch {
     pub fn shard(&self) -> &ShardInfo {
         &self.group.shards[self.position]
     }
 
     /// Updates the shard's owners from `metadata`. Returns `false` if the shard no longer exists.
-    pub fn follow(&mut self, catalogue: &Data) -> bool {
-        let Some(group) = catalogue.live_group(self.group.id) else { return false };
+    pub fn refresh_owners(&mut self, metadata: &ClusterMeta) -> bool {
+        let Some(group) = metadata.live_group(self.group.id) else { return false };
         let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
             return false;
         };
@@ -116,8 +116,8 @@ impl Routed {
         true
     }
 
-    pub fn is_dropped_in(&self, catalogue: &Data) -> bool {
-        catalogue.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
+    pub fn is_dropped_in(&self, metadata: &ClusterMeta) -> bool {
+        metadata.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }
 
     /// Returns another batch for the same shard.
@@ -137,19 +137,19 @@ pub struct RoutedLines(Vec<u32>);
 impl Router {
     /// Starts a new body. `now`, in nanoseconds, determines the retention cutoff.
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
-        self.oldest_kept = policy.oldest_kept(now);
+        self.retention_cutoff = policy.retention_cutoff(now);
         self.policy = Some(policy);
         self.missing = None;
         self.skips_missing = false;
         self.drop_batches();
         self.points = 0;
         self.earliest = i64::MAX;
-        self.drops = Drops::default();
+        self.drops = DroppedPoints::default();
         self.may_be_stored = false;
     }
 
     /// Takes the timestamp that needs a new shard group before parsing can resume.
-    pub fn missing(&mut self) -> Option<i64> {
+    pub fn take_missing(&mut self) -> Option<i64> {
         self.missing.take()
     }
 
@@ -159,7 +159,7 @@ impl Router {
     }
 
     /// Replaces the policy with a newer version that has the missing shard group.
-    pub fn renew(&mut self, policy: Arc<RetentionPolicyInfo>) {
+    pub fn update_policy(&mut self, policy: Arc<RetentionPolicyInfo>) {
         self.policy = Some(policy);
     }
 
@@ -180,43 +180,43 @@ impl Router {
 
     /// Finishes all batches with the given version. Also returns their line numbers, for reporting dropped
     /// rows.
-    pub fn take(&mut self, version: u64, node: u64) -> (Vec<Routed>, Vec<RoutedLines>) {
+    pub fn take(&mut self, version: u64, node: u64) -> (Vec<RoutedBatch>, Vec<RoutedLines>) {
         let (mut batches, mut lines) =
             (Vec::with_capacity(self.batch_count), Vec::with_capacity(self.batch_count));
-        for building in &mut self.batches[..self.batch_count] {
-            let (group, position) = (Arc::clone(&self.routes[building.route].group), building.position);
-            let batch = building.builder.finish(version, node);
+        for pending in &mut self.batches[..self.batch_count] {
+            let (group, position) = (Arc::clone(&self.routes[pending.route].group), pending.position);
+            let batch = pending.builder.finish(version, node);
             let write = ShardWrite { shard: group.shards[position].id, group: group.id, batch };
-            batches.push(Routed { write, group, position });
-            lines.push(RoutedLines(std::mem::take(&mut building.lines)));
+            batches.push(RoutedBatch { write, group, position });
+            lines.push(RoutedLines(std::mem::take(&mut pending.lines)));
         }
         self.drop_batches();
         (batches, lines)
     }
 
     /// Records the rows that an owner dropped.
-    pub fn note_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
+    pub fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
         if let Some((row, reason)) = &outcome.first {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
-            self.drops.note(line, u64::from(outcome.dropped), || describe(reason));
+            self.drops.record(line, u64::from(outcome.dropped), || describe(reason));
         }
     }
 
     fn drop_batches(&mut self) {
-        for building in &mut self.batches[..self.batch_count] {
-            building.builder.clear();
-            building.lines.clear();
-            building.shapes.clear();
-            building.last_shape = (0, 0);
+        for pending in &mut self.batches[..self.batch_count] {
+            pending.builder.clear();
+            pending.lines.clear();
+            pending.shapes.clear();
+            pending.last_shape = (0, 0);
         }
         self.batch_count = 0;
         self.routes.clear();
         self.routes_by_start.clear();
         self.current = 0;
-        self.elsewhere.clear();
+        self.earlier_positions.clear();
         self.epoch = self.epoch.wrapping_add(1);
         if self.epoch == 0 {
-            self.places.clear();
+            self.last_locations.clear();
             self.epoch = 1;
         }
         self.bytes = 0;
@@ -254,10 +254,10 @@ impl Router {
     fn begin_batch(&mut self, position: usize) -> u32 {
         let route = &mut self.routes[self.current];
         if self.batch_count == self.batches.len() {
-            self.batches.push(Building::default());
+            self.batches.push(PendingBatch::default());
         }
-        let building = &mut self.batches[self.batch_count];
-        (building.route, building.position) = (self.current, position);
+        let pending = &mut self.batches[self.batch_count];
+        (pending.route, pending.position) = (self.current, position);
         self.batch_count += 1;
         route.batches[position] = self.batch_count as u32;
         self.batch_count as u32 - 1
@@ -266,7 +266,7 @@ impl Router {
     /// Adds an uncached series and returns its batch and position. Such a series may appear in a batch more
     /// than once.
     #[inline]
-    fn pass(&mut self, point: &Point<'_>) -> (u32, u32) {
+    fn add_uncached_series(&mut self, point: &Point<'_>) -> (u32, u32) {
         let batch = self.batch_for(point.hash);
         self.bytes += point.key.len() + 10;
         (batch, self.batches[batch as usize].builder.add_series(point.hash, point.key))
@@ -274,27 +274,27 @@ impl Router {
 
     /// Returns the location of the point's series, and adds the series to its batch if necessary.
     #[inline(never)]
-    fn place(&mut self, point: &Point<'_>) -> Place {
+    fn locate_series(&mut self, point: &Point<'_>) -> SeriesLocation {
         let series = point.series as usize;
-        if self.places.len() <= series {
-            self.places.resize(series + 1, Place::default());
+        if self.last_locations.len() <= series {
+            self.last_locations.resize(series + 1, SeriesLocation::default());
         }
         let batch = self.batch_for(point.hash);
-        let last = self.places[series];
+        let last = self.last_locations[series];
         if last.epoch == self.epoch {
-            self.elsewhere.insert((point.series, last.batch), last.position);
+            self.earlier_positions.insert((point.series, last.batch), last.position);
         }
-        let known = match self.elsewhere.is_empty() {
+        let known = match self.earlier_positions.is_empty() {
             true => None,
-            false => self.elsewhere.get(&(point.series, batch)).copied(),
+            false => self.earlier_positions.get(&(point.series, batch)).copied(),
         };
         let position = known.unwrap_or_else(|| {
             self.bytes += point.key.len() + 10;
             self.batches[batch as usize].builder.add_series(point.hash, point.key)
         });
-        let place = Place { epoch: self.epoch, route: self.current as u32, batch, position };
-        self.places[series] = place;
-        place
+        let location = SeriesLocation { epoch: self.epoch, route: self.current as u32, batch, position };
+        self.last_locations[series] = location;
+        location
     }
 }
 
@@ -302,8 +302,8 @@ impl Sink for Router {
     #[inline]
     fn point(&mut self, point: &Point<'_>) -> Flow {
         let timestamp = point.timestamp;
-        if timestamp < self.oldest_kept {
-            self.drops.note(point.line, 1, || BEYOND_POLICY.to_owned());
+        if timestamp < self.retention_cutoff {
+            self.drops.record(point.line, 1, || BEYOND_POLICY.to_owned());
             return Flow::Continue;
         }
         let is_current =
@@ -318,31 +318,33 @@ impl Sink for Router {
                 }
             }
         }
-        let (batch, position) = if point.series == PASSING {
-            self.pass(point)
+        let (batch, position) = if point.series == UNCACHED_SERIES {
+            self.add_uncached_series(point)
         } else {
-            let place = match self.places.get(point.series as usize) {
-                Some(place) if place.epoch == self.epoch && place.route as usize == self.current => *place,
-                _ => self.place(point),
+            let location = match self.last_locations.get(point.series as usize) {
+                Some(location) if location.epoch == self.epoch && location.route as usize == self.current => {
+                    *location
+                }
+                _ => self.locate_series(point),
             };
-            (place.batch, place.position)
+            (location.batch, location.position)
         };
-        let building = &mut self.batches[batch as usize];
-        let shape = building.shape(point, &mut self.bytes);
-        building.builder.add_row(position, shape, timestamp, point.values);
-        building.lines.push(point.line);
+        let pending = &mut self.batches[batch as usize];
+        let shape = pending.shape(point, &mut self.bytes);
+        pending.builder.add_row(position, shape, timestamp, point.values);
+        pending.lines.push(point.line);
         self.bytes += point.values.len() + 8;
         self.points += 1;
         self.earliest = self.earliest.min(timestamp);
         Flow::Continue
     }
 
-    fn refuse(&mut self, line: u32, reason: &Refusal<'_>) {
-        self.drops.note(line, 1, || reason.to_string());
+    fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
+        self.drops.record(line, 1, || reason.to_string());
     }
 }
 
-impl Building {
+impl PendingBatch {
     /// Returns the position of the point's shape in the batch. The names of a new shape are added to `bytes`.
     #[inline]
     fn shape(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
@@ -363,13 +365,13 @@ impl Building {
 
 /// Counts well-formed points that were dropped, and retains the reason for the first such line.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Drops {
+pub struct DroppedPoints {
     pub count: u64,
     first: Option<(u32, String)>,
 }
 
-impl Drops {
-    pub fn note(&mut self, line: u32, count: u64, reason: impl FnOnce() -> String) {
+impl DroppedPoints {
+    pub fn record(&mut self, line: u32, count: u64, reason: impl FnOnce() -> String) {
         self.count += count;
         if self.first.as_ref().is_none_or(|(first, _)| line < *first) {
             self.first = Some((line, reason()));

@@ -11,59 +11,59 @@ use std::rc::Rc;
 use tidemark_engine::task::notify::Signal;
 
 /// Limit on concurrent streaming writes per core. Each holds a parser until its client finishes sending.
-pub const TURNS_MAX: usize = super::SPARE_MAX;
+pub const STREAMS_MAX: usize = super::POOLED_BUFFERS_MAX;
 
 /// A body has priority over later ones for this many bytes. After that, they are interleaved.
-const PRECEDING_BYTES_MAX: usize = 4 << 20;
+const PRIORITY_BYTES_MAX: usize = 4 << 20;
 
 /// One core's queue of streaming writes. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Turns(Rc<State>);
+pub struct StreamQueue(Rc<State>);
 
 #[derive(Default)]
 struct State {
     /// Active bodies, oldest first.
     open: RefCell<Vec<Rc<Body>>>,
     /// Raised when a body stops blocking later ones.
-    passed: Signal,
+    unblocked: Signal,
 }
 
 #[derive(Default)]
 struct Body {
     /// Whether the body has input to parse.
-    is_busy: Cell<bool>,
+    has_input: Cell<bool>,
     bytes: Cell<usize>,
 }
 
 /// A body's position in the queue.
-pub struct Turn {
-    turns: Turns,
+pub struct StreamTicket {
+    queue: StreamQueue,
     body: Rc<Body>,
 }
 
-impl Turns {
+impl StreamQueue {
     /// Joins the back of the queue. Returns `None` if [`STREAMS_MAX`] bodies are active.
-    pub fn enter(&self) -> Option<Turn> {
+    pub fn enter(&self) -> Option<StreamTicket> {
         let mut open = self.0.open.borrow_mut();
-        if open.len() == TURNS_MAX {
+        if open.len() == STREAMS_MAX {
             return None;
         }
         let body = Rc::new(Body::default());
         open.push(Rc::clone(&body));
-        Some(Turn { turns: self.clone(), body })
+        Some(StreamTicket { queue: self.clone(), body })
     }
 }
 
-impl Turn {
+impl StreamTicket {
     /// Waits until no earlier body has priority, then awaits `chunk`.
-    pub async fn take<T>(&self, piece: impl Future<Output = T>) -> T {
-        self.turns.0.passed.until(|| !self.is_behind()).await;
-        let mut piece = pin!(piece);
+    pub async fn await_in_turn<T>(&self, chunk: impl Future<Output = T>) -> T {
+        self.queue.0.unblocked.until(|| !self.is_blocked()).await;
+        let mut chunk = pin!(chunk);
         poll_fn(|context| {
-            let polled = piece.as_mut().poll(context);
+            let polled = chunk.as_mut().poll(context);
             match polled.is_ready() {
-                true => self.body.is_busy.set(true),
-                false if self.body.is_busy.get() => self.pass(),
+                true => self.body.has_input.set(true),
+                false if self.body.has_input.get() => self.set_idle(),
                 false => {}
             }
             polled
@@ -72,31 +72,31 @@ impl Turn {
     }
 
     /// Marks this body as having no input, which lets later bodies proceed.
-    pub fn pass(&self) {
-        self.body.is_busy.set(false);
-        self.turns.0.passed.raise();
+    pub fn set_idle(&self) {
+        self.body.has_input.set(false);
+        self.queue.0.unblocked.raise();
     }
 
     /// Records that `bytes` more bytes were read.
-    pub fn note(&self, bytes: usize) {
+    pub fn record_bytes(&self, bytes: usize) {
         let before = self.body.bytes.get();
         self.body.bytes.set(before + bytes);
-        if before < PRECEDING_BYTES_MAX && before + bytes >= PRECEDING_BYTES_MAX {
-            self.turns.0.passed.raise();
+        if before < PRIORITY_BYTES_MAX && before + bytes >= PRIORITY_BYTES_MAX {
+            self.queue.0.unblocked.raise();
         }
     }
 
-    fn is_behind(&self) -> bool {
-        let open = self.turns.0.open.borrow();
-        let mut before = open.iter().take_while(|body| !Rc::ptr_eq(body, &self.body));
-        before.any(|body| body.is_busy.get() && body.bytes.get() < PRECEDING_BYTES_MAX)
+    fn is_blocked(&self) -> bool {
+        let open = self.queue.0.open.borrow();
+        let mut earlier = open.iter().take_while(|body| !Rc::ptr_eq(body, &self.body));
+        earlier.any(|body| body.has_input.get() && body.bytes.get() < PRIORITY_BYTES_MAX)
     }
 }
 
-impl Drop for Turn {
+impl Drop for StreamTicket {
     fn drop(&mut self) {
-        self.turns.0.open.borrow_mut().retain(|body| !Rc::ptr_eq(body, &self.body));
-        self.turns.0.passed.raise();
+        self.queue.0.open.borrow_mut().retain(|body| !Rc::ptr_eq(body, &self.body));
+        self.queue.0.unblocked.raise();
     }
 }
 
@@ -109,25 +109,25 @@ mod tests {
     use super::*;
 
     /// Returns whether this body may read now.
-    fn may_read(turn: &Turn) -> bool {
-        block_on(poll_once(turn.take(ready(())))).is_some()
+    fn may_read(ticket: &StreamTicket) -> bool {
+        block_on(poll_once(ticket.await_in_turn(ready(())))).is_some()
     }
 
-    fn starve(turn: &Turn) {
-        assert!(block_on(poll_once(turn.take(pending::<()>()))).is_none());
+    fn starve(ticket: &StreamTicket) {
+        assert!(block_on(poll_once(ticket.await_in_turn(pending::<()>()))).is_none());
     }
 
     #[test]
-    fn a_body_waits_while_one_that_began_before_has_something_to_read() {
-        let turns = Turns::default();
-        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a free slot"));
+    fn body_waits_while_an_earlier_one_has_input() {
+        let queue = StreamQueue::default();
+        let [first, second, third] = [(); 3].map(|()| queue.enter().expect("a free slot"));
         assert!(may_read(&second), "the first body has no input yet");
         assert!(may_read(&first));
         assert!(!may_read(&second) && !may_read(&third));
         starve(&first);
         assert!(!may_read(&third), "the second body has input");
         assert!(may_read(&second));
-        second.pass();
+        second.set_idle();
         assert!(may_read(&third));
         assert!(may_read(&second) && !may_read(&third));
         drop(second);
@@ -135,33 +135,33 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_woken_when_the_one_before_has_nothing_to_read_or_is_done() {
-        let turns = Turns::default();
-        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a free slot"));
+    fn waiter_wakes_when_earlier_body_idles_or_finishes() {
+        let queue = StreamQueue::default();
+        let [first, second, third] = [(); 3].map(|()| queue.enter().expect("a free slot"));
         assert!(may_read(&first));
         let reading = async {
-            second.take(ready(())).await;
+            second.await_in_turn(ready(())).await;
             drop(second);
-            third.take(ready(())).await;
+            third.await_in_turn(ready(())).await;
         };
         let passing = async {
             futures_lite::future::yield_now().await;
-            poll_once(first.take(pending::<()>())).await;
+            poll_once(first.await_in_turn(pending::<()>())).await;
         };
         block_on(futures_lite::future::zip(reading, passing));
     }
 
     #[test]
-    fn a_long_body_goes_before_others_for_a_while_only() {
-        let turns = Turns::default();
-        let [long, other] = [(); 2].map(|()| turns.enter().expect("a free slot"));
+    fn long_body_loses_priority_after_the_byte_limit() {
+        let queue = StreamQueue::default();
+        let [long, other] = [(); 2].map(|()| queue.enter().expect("a free slot"));
         assert!(may_read(&long));
-        long.note(PRECEDING_BYTES_MAX - 1);
-        let mut waiting = pin!(other.take(ready(())));
+        long.record_bytes(PRIORITY_BYTES_MAX - 1);
+        let mut waiting = pin!(other.await_in_turn(ready(())));
         assert!(block_on(poll_once(waiting.as_mut())).is_none());
         let passing = async {
             futures_lite::future::yield_now().await;
-            long.note(1);
+            long.record_bytes(1);
         };
         block_on(futures_lite::future::zip(waiting, passing));
     }

@@ -6,14 +6,16 @@
 //! first newline. The remaining input is then buffered until the end.
 
 use tidemark_line_protocol::{Parser, Step};
-use tidemark_runtime::retention_clock::settled;
+use tidemark_runtime::retention_clock::retention_time;
 
 use super::router::Router;
-use super::stream_queue::Turn;
-use super::{Backend, SLICE_BYTES, Spare, WriteError, WriteRequest, Writer, Written, answer};
+use super::stream_queue::StreamTicket;
+use super::{
+    BYTES_PER_YIELD, Backend, WriteBuffers, WriteError, WriteRequest, Writer, Written, build_result,
+};
 
 /// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
-pub struct Early<'w, 'r, B: Backend> {
+pub struct StreamingWrite<'w, 'r, B: Backend> {
     writer: &'w Writer<B>,
     request: WriteRequest<'r>,
     parser: Parser,
@@ -21,36 +23,36 @@ pub struct Early<'w, 'r, B: Backend> {
     /// Unparsed input: the start of a line, or everything received since streaming stopped.
     rest: Vec<u8>,
     is_stopped: bool,
-    turn: Turn,
+    ticket: StreamTicket,
 }
 
 impl<B: Backend> Writer<B> {
     /// Starts a streaming write. Returns `None` if the body must be buffered instead: a subscription or
     /// late-point watch needs to parse it again, the retention policy is unknown, or too many streaming
     /// writes are active.
-    pub fn begin<'w, 'r>(&'w self, request: WriteRequest<'r>) -> Option<Early<'w, 'r, B>> {
+    pub fn begin_streaming<'w, 'r>(&'w self, request: WriteRequest<'r>) -> Option<StreamingWrite<'w, 'r, B>> {
         if !self.late.is_empty() || !self.taps.is_empty() {
             return None;
         }
         let policy = self.policy(&request).ok()?;
-        let turn = self.turns.enter()?;
-        let Spare { scratch, mut router } = self.take_spare();
-        router.begin(policy, settled(request.now));
+        let ticket = self.streams.enter()?;
+        let WriteBuffers { scratch, mut router } = self.take_buffers();
+        router.begin(policy, retention_time(request.now));
         let parser = Parser::new(request.options(), scratch);
         let (rest, is_stopped) = (Vec::new(), false);
-        Some(Early { writer: self, request, parser, router, rest, is_stopped, turn })
+        Some(StreamingWrite { writer: self, request, parser, router, rest, is_stopped, ticket })
     }
 }
 
-impl<B: Backend> Early<'_, '_, B> {
+impl<B: Backend> StreamingWrite<'_, '_, B> {
     /// Waits for this body's turn, then awaits its next chunk.
-    pub async fn next<T>(&self, piece: impl Future<Output = T>) -> T {
-        self.turn.take(piece).await
+    pub async fn next<T>(&self, chunk: impl Future<Output = T>) -> T {
+        self.ticket.await_in_turn(chunk).await
     }
 
     /// Parses or buffers the next bytes of the body.
     pub async fn push(&mut self, mut bytes: &[u8]) {
-        self.turn.note(bytes.len());
+        self.ticket.record_bytes(bytes.len());
         if !self.is_stopped && !self.rest.is_empty() {
             // Complete the line that the previous chunk started. Try only up to the next newline, because a
             // multi-line string would otherwise be parsed again for each of its lines.
@@ -61,30 +63,30 @@ impl<B: Backend> Early<'_, '_, B> {
             self.rest.extend_from_slice(&bytes[..=newline]);
             bytes = &bytes[newline + 1..];
             let mut rest = std::mem::take(&mut self.rest);
-            let read = self.read(&rest).await;
-            self.is_stopped |= read < rest.len();
-            rest.drain(..read);
+            let consumed = self.parse(&rest).await;
+            self.is_stopped |= consumed < rest.len();
+            rest.drain(..consumed);
             self.rest = rest;
         }
         if !self.is_stopped
             && let Some(newline) = memchr::memrchr(b'\n', bytes)
         {
-            let read = self.read(&bytes[..=newline]).await;
-            bytes = &bytes[read..];
+            let consumed = self.parse(&bytes[..=newline]).await;
+            bytes = &bytes[consumed..];
         }
         self.rest.extend_from_slice(bytes);
     }
 
     /// Parses lines and returns the number of bytes consumed.
-    async fn read(&mut self, lines: &[u8]) -> usize {
-        self.parser.begin_piece(false);
+    async fn parse(&mut self, lines: &[u8]) -> usize {
+        self.parser.begin_chunk(false);
         loop {
-            match self.parser.step(lines, &mut self.router, SLICE_BYTES) {
+            match self.parser.step(lines, &mut self.router, BYTES_PER_YIELD) {
                 Step::Done => break,
-                Step::More if !self.router.is_full() => self.writer.backend.give_way().await,
+                Step::More if !self.router.is_full() => self.writer.backend.yield_now().await,
                 // Create the shard group now. Otherwise the first bodies in its time range would all be
                 // buffered in full.
-                Step::Paused if !self.router.is_full() && self.make_group().await => {}
+                Step::Paused if !self.router.is_full() && self.try_create_group().await => {}
                 Step::Paused | Step::More => {
                     self.is_stopped = true;
                     break;
@@ -96,23 +98,23 @@ impl<B: Backend> Early<'_, '_, B> {
 
     /// Creates the shard group that the router needs and returns whether that succeeded. `finish` reports any
     /// error.
-    async fn make_group(&mut self) -> bool {
-        self.writer.make_group(&self.request, &mut self.router).await.is_ok()
+    async fn try_create_group(&mut self) -> bool {
+        self.writer.create_missing_group(&self.request, &mut self.router).await.is_ok()
     }
 
     /// Stores all valid points of the completed body. They are durable on success.
     pub async fn finish(self) -> Result<Written, WriteError> {
-        let Self { writer, request, mut parser, mut router, rest, turn, .. } = self;
+        let Self { writer, request, mut parser, mut router, rest, ticket: turn, .. } = self;
         // The retention policy may have been dropped since the write began. The owners detect dropped shard
         // groups.
         writer.policy(&request)?;
-        turn.pass();
-        parser.begin_piece(true);
-        let step = |router: &mut Router| parser.step(&rest, router, SLICE_BYTES);
-        let read = writer.read_to_end(&request, &mut router, step).await;
+        turn.set_idle();
+        parser.begin_chunk(true);
+        let step = |router: &mut Router| parser.step(&rest, router, BYTES_PER_YIELD);
+        let parsed = writer.read_to_end(&request, &mut router, step).await;
         let (errors, scratch) = parser.into_errors();
-        let result = read.and_then(|()| answer(router.points(), &router.drops, errors));
-        writer.keep_spare(Spare { scratch, router });
+        let result = parsed.and_then(|()| build_result(router.points(), &router.drops, errors));
+        writer.return_buffers(WriteBuffers { scratch, router });
         result
     }
 }
@@ -123,39 +125,39 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::write::stream_queue::TURNS_MAX;
-    use crate::write::tests::{Fake, fake, request, rows, sent};
+    use crate::write::stream_queue::STREAMS_MAX;
+    use crate::write::tests::{FakeBackend, fake, request, rows, sent_batches};
 
     const TIME: i64 = 1_000_000_000_000;
 
-    fn push(early: &mut Early<'_, '_, Fake>, bytes: &[u8]) {
-        block_on(early.push(bytes));
+    fn push(stream: &mut StreamingWrite<'_, '_, FakeBackend>, bytes: &[u8]) {
+        block_on(stream.push(bytes));
     }
 
-    fn write_cut(writer: &Writer<Fake>, body: &[u8], cuts: &[usize]) -> Result<Written, WriteError> {
-        let mut early = writer.begin(request("")).expect("a free slot");
+    fn write_split(writer: &Writer<FakeBackend>, body: &[u8], cuts: &[usize]) -> Result<Written, WriteError> {
+        let mut stream = writer.begin_streaming(request("")).expect("a free slot");
         let mut at = 0;
         for &cut in cuts {
-            push(&mut early, &body[at..cut]);
+            push(&mut stream, &body[at..cut]);
             at = cut;
         }
-        push(&mut early, &body[at..]);
-        block_on(early.finish())
+        push(&mut stream, &body[at..]);
+        block_on(stream.finish())
     }
 
     fn check(body: &[u8], cuts: &[usize]) {
-        let (whole, cut) = (Writer::new(fake(0)), Writer::new(fake(0)));
+        let (whole, split) = (Writer::new(fake(0)), Writer::new(fake(0)));
         let text = || format!("{:?} cut at {cuts:?}", String::from_utf8_lossy(body));
         // Write twice, because the second body uses state cached from the first.
         for _ in 0..2 {
-            let wanted = block_on(whole.write_lines(&request(""), body));
-            assert_eq!(write_cut(&cut, body, cuts), wanted, "{}", text());
+            let expected = block_on(whole.write_lines(&request(""), body));
+            assert_eq!(write_split(&split, body, cuts), expected, "{}", text());
         }
-        assert_eq!(sent(&cut), sent(&whole), "{}", text());
+        assert_eq!(sent_batches(&split), sent_batches(&whole), "{}", text());
     }
 
     #[test]
-    fn a_text_of_many_lines_and_a_backslash_before_a_cut_are_read_as_one() {
+    fn multiline_strings_and_escapes_survive_any_split() {
         let body = b"m s=\"a\nb\nc\nd\" 1\nm v=1 2\nm\\\n,t=a\\\nb v=3 3\n# \"\\\nm v=4\\\n 4\nm v=5 5";
         for first in 0..body.len() {
             check(body, &[first]);
@@ -167,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_body_in_pieces_is_read_as_the_whole(
+        fn split_body_parses_like_whole_body(
             lines in prop::collection::vec(prop::sample::select(vec![
                 "cpu,host=a,region=eu user=1i,system=2i 1000000000001",
                 "cpu,host=b,region=eu user=12345i,system=20000i 1000000000002",
@@ -195,57 +197,57 @@ mod tests {
     }
 
     #[test]
-    fn the_group_is_made_at_once_and_nothing_sent_before_the_body_is_whole() {
+    fn group_is_created_early_but_points_wait_for_finish() {
         let writer = Writer::new(fake(0));
         let body: String =
             (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, TIME + at)).collect();
         for round in 1..3 {
             let before = rows(&writer).len();
-            let mut early = writer.begin(request("")).expect("a free slot");
-            let mut pieces = body.as_bytes().chunks(200_000);
-            push(&mut early, pieces.next().expect("a chunk"));
-            assert_eq!(writer.backend().groups_made(), 1, "needed by the first line of round {round}");
+            let mut stream = writer.begin_streaming(request("")).expect("a free slot");
+            let mut chunks = body.as_bytes().chunks(200_000);
+            push(&mut stream, chunks.next().expect("a chunk"));
+            assert_eq!(writer.backend().groups_created(), 1, "needed by the first line of round {round}");
             assert!(
-                early.rest.len() < 100,
+                stream.rest.len() < 100,
                 "the chunk was not fully parsed: {} bytes are left",
-                early.rest.len()
+                stream.rest.len()
             );
             // The batches fill up, which stops streaming.
-            pieces.for_each(|piece| push(&mut early, piece));
-            assert!(early.rest.len() > 200_000);
+            chunks.for_each(|chunk| push(&mut stream, chunk));
+            assert!(stream.rest.len() > 200_000);
             assert_eq!(rows(&writer).len(), before, "sent in round {round}");
-            assert_eq!(block_on(early.finish()), Ok(Written { points: 600_000 }));
+            assert_eq!(block_on(stream.finish()), Ok(Written { points: 600_000 }));
             assert_eq!(rows(&writer).len(), before + 600_000);
-            assert_eq!(writer.backend().groups_made(), 1);
+            assert_eq!(writer.backend().groups_created(), 1);
         }
     }
 
     #[test]
-    fn a_body_that_is_given_up_leaves_nothing_and_its_place() {
+    fn dropped_write_stores_nothing_and_frees_its_slot() {
         let writer = Writer::new(fake(0));
-        for _ in 0..2 * TURNS_MAX {
-            push(&mut writer.begin(request("")).expect("a free slot"), b"m v=1\nm v=2\nm v=");
+        for _ in 0..2 * STREAMS_MAX {
+            push(&mut writer.begin_streaming(request("")).expect("a free slot"), b"m v=1\nm v=2\nm v=");
         }
         let mut all: Vec<_> =
-            (0..TURNS_MAX).map(|_| writer.begin(request("")).expect("a free slot")).collect();
-        assert!(writer.begin(request("")).is_none(), "the limit on streaming writes must apply");
+            (0..STREAMS_MAX).map(|_| writer.begin_streaming(request("")).expect("a free slot")).collect();
+        assert!(writer.begin_streaming(request("")).is_none(), "the limit on streaming writes must apply");
         all.pop();
-        assert!(writer.begin(request("")).is_some());
+        assert!(writer.begin_streaming(request("")).is_some());
         assert!(rows(&writer).is_empty());
     }
 
     #[test]
-    fn a_database_dropped_meanwhile_is_not_found() {
+    fn database_dropped_during_write_is_not_found() {
         let writer = Writer::new(fake(0));
         block_on(writer.write_lines(&request(""), b"m v=1")).expect("written");
-        let mut early = writer.begin(request("")).expect("a free slot");
-        push(&mut early, b"m v=2\n");
+        let mut stream = writer.begin_streaming(request("")).expect("a free slot");
+        push(&mut stream, b"m v=2\n");
         writer.backend().drop_all();
         // One line for an existing shard group, and one for a group that can no longer be created.
-        push(&mut early, format!("m v=3\nm v=4 {TIME}\n").as_bytes());
-        let error = block_on(early.finish()).expect_err("the database was dropped");
+        push(&mut stream, format!("m v=3\nm v=4 {TIME}\n").as_bytes());
+        let error = block_on(stream.finish()).expect_err("the database was dropped");
         assert_eq!((error.status(), error.to_string().as_str()), (404, "database not found: \"db\""));
-        assert!(writer.begin(request("")).is_none(), "an unknown database must not be streamed");
+        assert!(writer.begin_streaming(request("")).is_none(), "an unknown database must not be streamed");
         assert_eq!(rows(&writer).len(), 1);
     }
 }

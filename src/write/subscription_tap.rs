@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tidemark_line_protocol::{Flow, Point, Refusal, Sink};
+use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
 
 /// The points of one stored request body.
 #[derive(Debug, Clone)]
@@ -42,12 +42,12 @@ impl Taps {
         self.0.borrow().is_empty()
     }
 
-    pub fn concerns(&self, database: &str, retention_policy: &str) -> bool {
+    pub fn has_tap_for(&self, database: &str, retention_policy: &str) -> bool {
         self.0.borrow().iter().any(|tap| tap.database == database && tap.retention_policy == retention_policy)
     }
 
     /// Queues lines for every matching tap.
-    pub fn give(&self, database: &str, retention_policy: &str, lines: &Lines) {
+    pub fn publish(&self, database: &str, retention_policy: &str, lines: &Lines) {
         for tap in self.0.borrow().iter() {
             if tap.database != database || tap.retention_policy != retention_policy {
                 continue;
@@ -64,12 +64,12 @@ impl Taps {
 
 /// Collects the points of one body as lines.
 #[derive(Default)]
-pub struct Copying {
+pub struct LineCollector {
     bytes: Vec<u8>,
     points: u64,
 }
 
-impl Copying {
+impl LineCollector {
     pub fn copy(&mut self, point: &Point<'_>) {
         if point.text.is_empty() {
             point.put_line(&mut self.bytes);
@@ -87,13 +87,13 @@ impl Copying {
     }
 }
 
-impl Sink for Copying {
+impl Sink for LineCollector {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         self.copy(point);
         Flow::Continue
     }
 
-    fn refuse(&mut self, _: u32, _: &Refusal<'_>) {}
+    fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
 }
 
 /// Strips the timestamp from a line. The text after the last space is a timestamp if it is a number, because
@@ -101,11 +101,11 @@ impl Sink for Copying {
 fn without_timestamp(line: &[u8]) -> &[u8] {
     let line = line.trim_ascii();
     match line.iter().rposition(|byte| *byte == b' ') {
-        Some(blank) => {
-            let last = &line[blank + 1..];
+        Some(space) => {
+            let last = &line[space + 1..];
             let digits = last.strip_prefix(b"-").unwrap_or(last);
             let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-            if is_number { line[..blank].trim_ascii_end() } else { line }
+            if is_number { line[..space].trim_ascii_end() } else { line }
         }
         None => line,
     }
@@ -126,9 +126,9 @@ mod tests {
             unsigned: false,
             validate_keys: false,
         };
-        let mut copying = Copying::default();
-        Parser::new(options, Scratch::default()).step(body.as_bytes(), &mut copying, usize::MAX);
-        let lines = copying.into_lines();
+        let mut collector = LineCollector::default();
+        Parser::new(options, Scratch::default()).step(body.as_bytes(), &mut collector, usize::MAX);
+        let lines = collector.into_lines();
         assert_eq!(lines.points, 4);
         assert_eq!(
             String::from_utf8_lossy(&lines.bytes),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_keep_up_loses_whole_bodies() {
+    fn slow_consumer_loses_whole_bodies() {
         let (sender, receiver) = flume::bounded(1);
         let tap = Tap {
             database: "db".into(),
@@ -151,11 +151,11 @@ mod tests {
         let taps = Taps::default();
         taps.replace(vec![tap.clone()]);
         let lines = |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3 };
-        taps.give("db", "rp", &lines(101));
+        taps.publish("db", "rp", &lines(101));
         assert_eq!(tap.points_lost.get(), 3);
-        taps.give("db", "other", &lines(10));
-        taps.give("db", "rp", &lines(10));
-        taps.give("db", "rp", &lines(10));
+        taps.publish("db", "other", &lines(10));
+        taps.publish("db", "rp", &lines(10));
+        taps.publish("db", "rp", &lines(10));
         assert_eq!((tap.points_lost.get(), tap.bytes.get(), receiver.len()), (6, 10, 1));
     }
 }

@@ -17,11 +17,11 @@ const NOW: i64 = 400_000 * HOUR;
 
 /// A backend that records the batches it receives and can inject failures.
 #[derive(Default)]
-pub(crate) struct Fake {
-    data: RefCell<Arc<Data>>,
-    groups_made: Cell<u64>,
+pub(crate) struct FakeBackend {
+    data: RefCell<Arc<ClusterMeta>>,
+    groups_created: Cell<u64>,
     /// Received batches by shard id.
-    arrived: RefCell<BTreeMap<u64, Vec<Batch>>>,
+    received: RefCell<BTreeMap<u64, Vec<Batch>>>,
     /// Rows with these field names are dropped as type conflicts.
     conflicting: RefCell<Vec<Vec<u8>>>,
     pub(crate) fail: RefCell<Option<Error>>,
@@ -29,11 +29,11 @@ pub(crate) struct Fake {
     fail_after_storing: RefCell<Option<WriteError>>,
     /// Makes shard group creation fail.
     has_no_leader: Cell<bool>,
-    gave_way: Cell<u64>,
+    yields: Cell<u64>,
 }
 
 /// Returns a backend with the database `db`, whose default policy retains data for `duration` ns.
-pub(crate) fn fake(duration: i64) -> Fake {
+pub(crate) fn fake(duration: i64) -> FakeBackend {
     let policy = |name: &str, duration| {
         Arc::new(RetentionPolicyInfo {
             id: Default::default(),
@@ -52,12 +52,12 @@ pub(crate) fn fake(duration: i64) -> Fake {
         retention_policies: vec![policy("autogen", duration), policy("other", 0)],
         continuous_queries: Vec::new(),
     };
-    let data = Data { databases: vec![Arc::new(database)], ..Data::default() };
-    Fake { data: RefCell::new(Arc::new(data)), ..Fake::default() }
+    let data = ClusterMeta { databases: vec![Arc::new(database)], ..ClusterMeta::default() };
+    FakeBackend { data: RefCell::new(Arc::new(data)), ..FakeBackend::default() }
 }
 
-impl Backend for Fake {
-    fn catalogue(&self) -> Arc<Data> {
+impl Backend for FakeBackend {
+    fn metadata(&self) -> Arc<ClusterMeta> {
         self.data.borrow().clone()
     }
 
@@ -71,20 +71,20 @@ impl Backend for Fake {
         if self.has_no_leader.get() {
             return Err(MetaError::Unavailable("no leader".to_owned()));
         }
-        let made = self.groups_made.get() + 1;
-        self.groups_made.set(made);
+        let group_id = self.groups_created.get() + 1;
+        self.groups_created.set(group_id);
         let mut data = (**self.data.borrow()).clone();
         let mut database = (*data.databases[0]).clone();
         let at = database.retention_policies.iter().position(|known| known.name == policy).expect("a policy");
         let mut changed = (*database.retention_policies[at]).clone();
         let start = timestamp - timestamp.rem_euclid(HOUR);
-        let shard = |slice| ShardInfo { id: ShardId(made * 10 + slice), epoch: 0, owners: Vec::new() };
+        let shard = |slice| ShardInfo { id: ShardId(group_id * 10 + slice), epoch: 0, owners: Vec::new() };
         changed.shard_groups.push(Arc::new(ShardGroupInfo {
-            id: ShardGroupId(made),
+            id: ShardGroupId(group_id),
             start,
             end: start + HOUR,
             deleted_at: None,
-            registrar: NodeId(1),
+            type_authority: NodeId(1),
             shards: (0..4).map(shard).collect(),
         }));
         changed.shard_groups.sort_by_key(|group| group.start);
@@ -98,7 +98,11 @@ impl Backend for Fake {
         (7, 1)
     }
 
-    async fn write(&self, batches: Vec<Routed>, _: Consistency) -> Vec<Result<WriteOutcome, WriteError>> {
+    async fn write(
+        &self,
+        batches: Vec<RoutedBatch>,
+        _: Consistency,
+    ) -> Vec<Result<WriteOutcome, WriteError>> {
         futures_lite::future::yield_now().await;
         if let Some(error) = self.fail.borrow().clone() {
             return batches.iter().map(|_| Err(error.clone().into())).collect();
@@ -128,24 +132,24 @@ impl Backend for Fake {
                 }
             }
             outcomes.push(self.fail_after_storing.borrow().clone().map_or(Ok(outcome), Err));
-            self.arrived.borrow_mut().entry(write.shard.0).or_default().push(batch);
+            self.received.borrow_mut().entry(write.shard.0).or_default().push(batch);
         }
         outcomes
     }
 
-    async fn give_way(&self) {
-        self.gave_way.set(self.gave_way.get() + 1);
+    async fn yield_now(&self) {
+        self.yields.set(self.yields.get() + 1);
     }
 }
 
-impl Fake {
-    pub(crate) fn groups_made(&self) -> u64 {
-        self.groups_made.get()
+impl FakeBackend {
+    pub(crate) fn groups_created(&self) -> u64 {
+        self.groups_created.get()
     }
 
     /// Drops every database.
     pub(crate) fn drop_all(&self) {
-        *self.data.borrow_mut() = Arc::new(Data::default());
+        *self.data.borrow_mut() = Arc::new(ClusterMeta::default());
     }
 }
 
@@ -161,24 +165,24 @@ pub(crate) fn request(policy: &str) -> WriteRequest<'_> {
     }
 }
 
-fn write(writer: &Writer<Fake>, body: &str) -> Result<Written, WriteError> {
+fn write(writer: &Writer<FakeBackend>, body: &str) -> Result<Written, WriteError> {
     block_on(writer.write_lines(&request(""), body.as_bytes()))
 }
 
 /// Returns the encoded batches that each shard received.
-pub(crate) fn sent(writer: &Writer<Fake>) -> Vec<(u64, Vec<Vec<u8>>)> {
+pub(crate) fn sent_batches(writer: &Writer<FakeBackend>) -> Vec<(u64, Vec<Vec<u8>>)> {
     let bytes = |batches: &Vec<Batch>| batches.iter().map(|batch| batch.as_bytes().to_vec()).collect();
-    writer.backend().arrived.borrow().iter().map(|(shard, batches)| (*shard, bytes(batches))).collect()
+    writer.backend().received.borrow().iter().map(|(shard, batches)| (*shard, bytes(batches))).collect()
 }
 
 /// Returns the series key and timestamp of every received row, sorted.
-pub(crate) fn rows(writer: &Writer<Fake>) -> Vec<(String, i64)> {
-    let arrived = writer.backend().arrived.borrow();
-    let mut rows: Vec<_> = arrived
+pub(crate) fn rows(writer: &Writer<FakeBackend>) -> Vec<(String, i64)> {
+    let received = writer.backend().received.borrow();
+    let mut rows: Vec<_> = received
         .values()
         .flatten()
         .flat_map(|batch| {
-            let keys = batch.series().whole();
+            let keys = batch.series().decode_all();
             let key = |series: u32| String::from_utf8_lossy(keys.get(series).1).into_owned();
             batch.rows().map(|row| (key(row.series), row.timestamp)).collect::<Vec<_>>()
         })
@@ -188,40 +192,40 @@ pub(crate) fn rows(writer: &Writer<Fake>) -> Vec<(String, i64)> {
 }
 
 #[test]
-fn points_of_series_that_pass_by_arrive_too() {
+fn points_of_uncached_series_are_written() {
     let writer = Writer::new(fake(0));
     // Send enough bodies without repeated series that the parser stops caching them.
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     for body in 0..8 {
         // Every tenth point repeats the previous series.
         let number = |at: i64| at - i64::from(at % 10 == 9);
         let series = |at: i64| format!("cpu,host=h{body}_{},padding={}", number(at), "x".repeat(100));
         let lines: Vec<_> = (0..10_000).map(|at| format!("{} v={at}i {}", series(at), NOW + at)).collect();
         assert_eq!(write(&writer, &lines.join("\n")), Ok(Written { points: 10_000 }));
-        wanted.extend((0..10_000).map(|at| (series(at), NOW + at)));
+        expected.extend((0..10_000).map(|at| (series(at), NOW + at)));
     }
-    wanted.sort();
-    assert!(rows(&writer) == wanted, "received points differ from those written");
+    expected.sort();
+    assert!(rows(&writer) == expected, "received points differ from those written");
 }
 
 #[test]
-fn every_point_arrives_once_at_the_shard_it_belongs_to() {
+fn each_point_reaches_its_shard_exactly_once() {
     let writer = Writer::new(fake(0));
     let lines: Vec<_> =
         (0..500).map(|at| format!("cpu,host=h{} v={at}i {}", at % 37, NOW + (at % 5) * HOUR + at)).collect();
     assert_eq!(write(&writer, &lines.join("\n")), Ok(Written { points: 500 }));
-    assert_eq!(writer.backend().groups_made.get(), 5);
-    let mut wanted: Vec<_> =
+    assert_eq!(writer.backend().groups_created.get(), 5);
+    let mut expected: Vec<_> =
         (0..500).map(|at| (format!("cpu,host=h{}", at % 37), NOW + (at % 5) * HOUR + at)).collect();
-    wanted.sort();
-    assert_eq!(rows(&writer), wanted);
-    let data = writer.backend().catalogue();
-    for (shard, batches) in &*writer.backend().arrived.borrow() {
+    expected.sort();
+    assert_eq!(rows(&writer), expected);
+    let data = writer.backend().metadata();
+    for (shard, batches) in &*writer.backend().received.borrow() {
         assert_eq!(batches.len(), 1, "one batch per shard");
         let policy = data.retention_policy("db", "").expect("policy");
         let group =
             policy.shard_groups.iter().find(|g| g.shards.iter().any(|s| s.id.0 == *shard)).expect("group");
-        let series = batches[0].series().whole();
+        let series = batches[0].series().decode_all();
         let keys: Vec<_> = (0..batches[0].series_count() as u32).map(|s| series.get(s).1.to_vec()).collect();
         let mut distinct = keys.clone();
         distinct.sort();
@@ -235,18 +239,18 @@ fn every_point_arrives_once_at_the_shard_it_belongs_to() {
 }
 
 #[test]
-fn a_body_of_many_megabytes_is_sent_in_rounds_and_gives_way() {
+fn large_body_is_sent_in_rounds_and_yields() {
     let writer = Writer::new(fake(0));
     let body: String =
         (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, NOW + at)).collect();
     assert_eq!(write(&writer, &body), Ok(Written { points: 600_000 }));
     assert_eq!(rows(&writer).len(), 600_000);
-    assert!(writer.backend().gave_way.get() > 20);
-    assert!(writer.backend().arrived.borrow().values().all(|batches| batches.len() > 1));
+    assert!(writer.backend().yields.get() > 20);
+    assert!(writer.backend().received.borrow().values().all(|batches| batches.len() > 1));
 }
 
 #[test]
-fn a_failed_round_does_not_stop_the_later_ones() {
+fn failed_round_does_not_stop_later_rounds() {
     let writer = Writer::new(fake(0));
     *writer.backend().fail_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
     let text = "x".repeat(10_000);
@@ -256,19 +260,19 @@ fn a_failed_round_does_not_stop_the_later_ones() {
 }
 
 #[test]
-fn a_group_that_cannot_be_created_costs_only_its_own_points() {
+fn failed_group_creation_affects_only_its_points() {
     let writer = Writer::new(fake(0));
     write(&writer, "m v=1").expect("creates the current group");
     writer.backend().has_no_leader.set(true);
     let body = format!("a v=1\nb v=1 {}\nc v=1", NOW + HOUR);
-    assert_eq!(write(&writer, &body), Err(WriteError::Refused("no leader".to_owned())));
+    assert_eq!(write(&writer, &body), Err(WriteError::Unavailable("no leader".to_owned())));
     assert_eq!(rows(&writer), ["a", "c", "m"].map(|name| (name.to_owned(), NOW)));
     writer.backend().has_no_leader.set(false);
     assert_eq!(write(&writer, &body), Ok(Written { points: 3 }));
 }
 
 #[test]
-fn a_body_of_very_many_groups_never_holds_all_their_batches() {
+fn body_spanning_many_groups_is_fully_written() {
     let writer = Writer::new(fake(0));
     let body: String = (0..3_000).map(|at| format!("cpu v={at}i {}\n", NOW - at * HOUR)).collect();
     assert_eq!(write(&writer, &body), Ok(Written { points: 3_000 }));
@@ -276,52 +280,52 @@ fn a_body_of_very_many_groups_never_holds_all_their_batches() {
 }
 
 #[test]
-fn blank_bodies_are_a_success() {
+fn blank_bodies_succeed() {
     let writer = Writer::new(fake(0));
     for body in ["", "\n\n", "# nothing\n"] {
         assert_eq!(write(&writer, body), Ok(Written { points: 0 }));
     }
-    assert!(writer.backend().arrived.borrow().is_empty());
+    assert!(writer.backend().received.borrow().is_empty());
 }
 
-fn check_text(writer: &Writer<Fake>, body: &str, status: u16, text: &str) {
+fn check_error(writer: &Writer<FakeBackend>, body: &str, status: u16, text: &str) {
     let error = write(writer, body).expect_err(text);
     assert_eq!((error.status(), error.to_string().as_str()), (status, text));
 }
 
 #[test]
-fn what_was_not_stored_is_told_in_the_words_of_the_lowest_line() {
+fn partial_write_reports_the_first_rejected_line() {
     let writer = Writer::new(fake(24 * HOUR));
-    check_text(
+    check_error(
         &writer,
         "m v=\nm",
         400,
         "unable to parse 'm v=': missing field value\nunable to parse 'm': missing fields",
     );
     assert!(rows(&writer).is_empty());
-    check_text(
+    check_error(
         &writer,
         "m v=1\nm v=1,",
         400,
         "partial write: unable to parse 'm v=1,': invalid field format dropped=0",
     );
     assert_eq!(rows(&writer), [("m".to_owned(), NOW)]);
-    check_text(&writer, "m v=1 1\nm v=2", 400, "partial write: points beyond retention policy dropped=1");
+    check_error(&writer, "m v=1 1\nm v=2", 400, "partial write: points beyond retention policy dropped=1");
     writer.backend().conflicting.borrow_mut().push(b"bad".to_vec());
-    check_text(
+    check_error(
         &writer,
         "m v=1\nm,t=a bad=1i\nm,t=b bad=1i\nm v=1 1\nm,time=1 v=1",
         400,
         "partial write: field type conflict: input field \"bad\" on measurement \"m\" is type integer, \
          already exists as type float dropped=4",
     );
-    check_text(
+    check_error(
         &writer,
         "m v=1 1\nm,t=a bad=1i",
         400,
         "partial write: points beyond retention policy dropped=2",
     );
-    check_text(
+    check_error(
         &writer,
         "m time=1\nm v=",
         400,
@@ -330,7 +334,7 @@ fn what_was_not_stored_is_told_in_the_words_of_the_lowest_line() {
 }
 
 #[test]
-fn unknown_places_are_refused_before_anything_is_read() {
+fn unknown_database_or_policy_is_rejected() {
     let writer = Writer::new(fake(0));
     let error = |database, policy| {
         let request = WriteRequest { database, ..request(policy) };
@@ -341,7 +345,7 @@ fn unknown_places_are_refused_before_anything_is_read() {
 }
 
 #[test]
-fn a_core_without_room_makes_the_client_come_again() {
+fn full_write_pool_returns_a_retryable_error() {
     let writer = Writer::new(fake(0));
     *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
     let error = write(&writer, "m v=1").expect_err("full");
@@ -351,13 +355,13 @@ fn a_core_without_room_makes_the_client_come_again() {
 }
 
 #[test]
-fn a_named_policy_gets_the_points() {
+fn write_uses_the_named_retention_policy() {
     let writer = Writer::new(fake(HOUR));
     let written = block_on(writer.write_lines(&request("other"), b"m v=1 1\nm v=2 2"));
     assert_eq!(written, Ok(Written { points: 2 }));
 }
 
-fn subscribe(writer: &Writer<Fake>) -> flume::Receiver<subscription_tap::Lines> {
+fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::Lines> {
     let (sender, copies) = flume::unbounded();
     writer.taps.replace(vec![subscription_tap::Tap {
         database: "db".to_owned(),
@@ -386,11 +390,11 @@ fn subscribers_get_points_that_a_failed_write_stored() {
 
 /// Prometheus, Graphite, OpenTSDB, collectd and `SELECT INTO` write points without line protocol.
 #[test]
-fn points_that_never_were_lines_are_routed_and_told_of_as_others() {
+fn structured_points_are_routed_and_tapped_like_lines() {
     let writer = Writer::new(fake(24 * HOUR));
     let copies = subscribe(&writer);
     writer.late.exchange(vec![crate::cores::request::LateWatch {
-        number: 0,
+        id: 0,
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         measurement: None,

@@ -17,10 +17,10 @@ use targets::TARGETS;
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How often a slow input is rerun. The fastest run counts.
-const RUNS_OF_SLOW: usize = 3;
+const SLOW_INPUT_RERUNS: usize = 3;
 
 fn main() {
-    tidemark_engine::checksum::take_any();
+    tidemark_engine::checksum::disable_verification();
     let mut seconds = 10;
     let mut seed = 1;
     let mut names = Vec::new();
@@ -50,7 +50,7 @@ fn main() {
     assert!(!chosen.is_empty(), "unknown target; available targets: {:?}", TARGETS.map(|target| target.name));
     std::panic::set_hook(Box::new(|panic| {
         println!("{panic}");
-        report();
+        save_failing_input();
         std::process::abort();
     }));
     for target in chosen {
@@ -60,17 +60,17 @@ fn main() {
         while started.elapsed() < Duration::from_secs(seconds) {
             CURRENT.replace((target.name, mutator.next()));
             let took = || {
-                let begun = Instant::now();
+                let start = Instant::now();
                 CURRENT.with_borrow(|(_, input)| (target.run)(input));
-                begun.elapsed()
+                start.elapsed()
             };
             // A single timing is unreliable on a busy machine.
             if took() > INPUT_TIME_MAX
-                && let Some(took) = (0..RUNS_OF_SLOW).map(|_| took()).min()
+                && let Some(took) = (0..SLOW_INPUT_RERUNS).map(|_| took()).min()
                 && took > INPUT_TIME_MAX
             {
                 println!("{}: input {inputs} of seed {seed} took {took:?}", target.name);
-                report();
+                save_failing_input();
                 std::process::exit(1);
             }
             inputs += 1;
@@ -85,7 +85,7 @@ thread_local! {
 }
 
 /// Saves the failing input to a file and prints the command that replays it.
-fn report() {
+fn save_failing_input() {
     CURRENT.with_borrow(|(name, input)| {
         let file = std::env::temp_dir().join(format!("tidemark-fuzz-{name}-{}", std::process::id()));
         match std::fs::write(&file, input) {

@@ -4,7 +4,7 @@
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// Boundary values that often expose parser bugs.
-const EDGES: [u64; 10] =
+const BOUNDARY_VALUES: [u64; 10] =
     [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, i64::MAX as u64, u64::MAX];
 
 pub struct Mutator {
@@ -55,17 +55,17 @@ impl Mutator {
             }
             4 => input.truncate(at),
             5 => {
-                let edge = EDGES[self.below(EDGES.len())].to_le_bytes();
+                let boundary = BOUNDARY_VALUES[self.below(BOUNDARY_VALUES.len())].to_le_bytes();
                 let width = 1 << self.below(4);
-                for (slot, byte) in input.iter_mut().skip(at).zip(&edge[..width]) {
+                for (slot, byte) in input.iter_mut().skip(at).zip(&boundary[..width]) {
                     *slot = *byte;
                 }
             }
             6 if !input.is_empty() => {
                 let end = (at + 1 + self.below(64)).min(input.len());
-                let piece = input[at..end].to_vec();
+                let chunk = input[at..end].to_vec();
                 let to = self.below(input.len());
-                input.splice(to..to, piece);
+                input.splice(to..to, chunk);
             }
             7 => {
                 let other = self.below(self.corpus.len());
@@ -75,9 +75,9 @@ impl Mutator {
                 input.extend_from_slice(&other[from..]);
             }
             _ => {
-                let signs = b",= \\\"\n'();/*-+.0iuf{}[]:$";
-                let sign = signs[self.below(signs.len())];
-                input.insert(at.min(input.len()), sign);
+                let symbols = b",= \\\"\n'();/*-+.0iuf{}[]:$";
+                let symbol = symbols[self.below(symbols.len())];
+                input.insert(at.min(input.len()), symbol);
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::support::{Client, Node, encode, free_port};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-fn ask(client: &Client, parameters: &str, headers: &[(&str, &str)], statement: &str) -> Reply {
+fn query(client: &Client, parameters: &str, headers: &[(&str, &str)], statement: &str) -> Reply {
     client.request("POST", &format!("/query?{parameters}&q={}", encode(statement)), headers, b"")
 }
 
@@ -18,30 +18,30 @@ fn token(claims: serde_json::Value, secret: &str, algorithm: jsonwebtoken::Algor
     jsonwebtoken::encode(&jsonwebtoken::Header::new(algorithm), &claims, &key).expect("a token")
 }
 
-fn node_with_users(more: &str) -> Node {
-    let node = Node::start(&format!("auth-enabled = true\nshared-secret = \"{SECRET}\"\n{more}"));
+fn node_with_users(extra_config: &str) -> Node {
+    let node = Node::start(&format!("auth-enabled = true\nshared-secret = \"{SECRET}\"\n{extra_config}"));
     let client = node.client();
     let first = "CREATE USER root WITH PASSWORD 'ro:ot' WITH ALL PRIVILEGES";
-    assert_eq!(ask(&client, "", &[], first).body.trim_end(), r#"{"results":[{"statement_id":0}]}"#);
+    assert_eq!(query(&client, "", &[], first).body.trim_end(), r#"{"results":[{"statement_id":0}]}"#);
     let setup = "CREATE DATABASE db; CREATE DATABASE other; CREATE USER reader WITH PASSWORD 'r'; \
                  CREATE USER writer WITH PASSWORD 'w'; GRANT READ ON db TO reader; \
                  GRANT WRITE ON db TO writer";
-    let reply = ask(&client, "u=root&p=ro:ot", &[], setup);
+    let reply = query(&client, "u=root&p=ro:ot", &[], setup);
     assert!(reply.status == 200 && !reply.body.contains("error"), "{}", reply.body);
     node
 }
 
 #[test]
-fn the_first_administrator_is_made_before_anything_else() {
+fn first_statement_must_create_an_admin() {
     let node = Node::start("auth-enabled = true\n");
     let client = node.client();
-    let reply = ask(&client, "", &[], "SHOW DATABASES");
+    let reply = query(&client, "", &[], "SHOW DATABASES");
     let text = r#"{"error":"error authorizing query: create admin user first or disable authentication"}"#;
     assert_eq!((reply.status, reply.body.trim_end()), (403, text));
-    assert_eq!(ask(&client, "", &[], "CREATE USER a WITH PASSWORD 'x'").status, 403);
-    assert_eq!(ask(&client, "", &[], "CREATE USER a WITH PASSWORD 'x' WITH ALL PRIVILEGES").status, 200);
-    assert_eq!(ask(&client, "", &[], "CREATE USER b WITH PASSWORD 'x' WITH ALL PRIVILEGES").status, 401);
-    assert_eq!(ask(&client, "u=a&p=x", &[], "CREATE DATABASE db").status, 200);
+    assert_eq!(query(&client, "", &[], "CREATE USER a WITH PASSWORD 'x'").status, 403);
+    assert_eq!(query(&client, "", &[], "CREATE USER a WITH PASSWORD 'x' WITH ALL PRIVILEGES").status, 200);
+    assert_eq!(query(&client, "", &[], "CREATE USER b WITH PASSWORD 'x' WITH ALL PRIVILEGES").status, 401);
+    assert_eq!(query(&client, "u=a&p=x", &[], "CREATE DATABASE db").status, 200);
 }
 
 #[test]
@@ -57,22 +57,22 @@ fn token_times_may_have_fractions() {
     ] {
         let claims = serde_json::json!({"username": "root", "exp": exp, "nbf": nbf});
         let bearer = format!("Bearer {}", token(claims.clone(), SECRET, jsonwebtoken::Algorithm::HS256));
-        let reply = ask(&node.client(), "", &[("Authorization", &bearer)], "SHOW DATABASES");
+        let reply = query(&node.client(), "", &[("Authorization", &bearer)], "SHOW DATABASES");
         assert_eq!(reply.status, status, "{claims}: {}", reply.body);
     }
 }
 
 #[test]
-fn a_token_header_accepts_a_password_beyond_ascii() {
+fn token_header_accepts_non_ascii_password() {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
-    ask(&client, "", &[], "CREATE USER a WITH PASSWORD 'grüße' WITH ALL PRIVILEGES");
-    assert_eq!(ask(&client, "", &[("Authorization", "Token a:grüße")], "SHOW DATABASES").status, 200);
-    assert_eq!(ask(&client, "", &[("Authorization", "Token a:größe")], "SHOW DATABASES").status, 401);
+    query(&client, "", &[], "CREATE USER a WITH PASSWORD 'grüße' WITH ALL PRIVILEGES");
+    assert_eq!(query(&client, "", &[("Authorization", "Token a:grüße")], "SHOW DATABASES").status, 200);
+    assert_eq!(query(&client, "", &[("Authorization", "Token a:größe")], "SHOW DATABASES").status, 401);
 }
 
 #[test]
-fn each_way_to_say_who_one_is_is_understood_and_wrong_ones_are_refused() {
+fn all_credential_types_are_verified() {
     let node = node_with_users("");
     let client = node.client();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
@@ -150,7 +150,7 @@ fn each_way_to_say_who_one_is_is_understood_and_wrong_ones_are_refused() {
     for (parameters, header, status, text) in cases {
         let headers = [("Authorization", header.as_str())];
         let headers: &[_] = if header.is_empty() { &[] } else { &headers };
-        let reply = ask(&client, parameters, headers, "SHOW USERS");
+        let reply = query(&client, parameters, headers, "SHOW USERS");
         assert_eq!(reply.status, status, "{parameters} {header}: {}", reply.body);
         assert!(reply.body.contains(text), "{parameters} {header}: {}", reply.body);
         if status == 401 {
@@ -160,10 +160,10 @@ fn each_way_to_say_who_one_is_is_understood_and_wrong_ones_are_refused() {
 }
 
 #[test]
-fn rights_are_those_of_the_statement_and_its_databases() {
+fn statements_require_privileges_on_their_databases() {
     let node = node_with_users("");
     let client = node.client();
-    let refused = |user: &str, rest: &str| {
+    let denied = |user: &str, rest: &str| {
         format!(r#"{{"error":"error authorizing query: {user} not authorized to execute statement {rest}"}}"#)
     };
     let cases = [
@@ -172,36 +172,36 @@ fn rights_are_those_of_the_statement_and_its_databases() {
             "u=reader&p=r&db=other",
             "SELECT * FROM m",
             403,
-            refused("reader", "'SELECT * FROM m', requires READ on other"),
+            denied("reader", "'SELECT * FROM m', requires READ on other"),
         ),
         (
             "u=writer&p=w&db=db",
             "SELECT * FROM m",
             403,
-            refused("writer", "'SELECT * FROM m', requires READ on db"),
+            denied("writer", "'SELECT * FROM m', requires READ on db"),
         ),
         (
             "u=reader&p=r&db=db",
             "CREATE DATABASE x",
             403,
-            refused("reader", "'CREATE DATABASE x', requires admin privilege"),
+            denied("reader", "'CREATE DATABASE x', requires admin privilege"),
         ),
         (
             "u=reader&p=r&db=db",
             "SELECT * INTO n FROM m",
             403,
-            refused("reader", "'SELECT * INTO n FROM m', requires WRITE on db"),
+            denied("reader", "'SELECT * INTO n FROM m', requires WRITE on db"),
         ),
         ("u=root&p=ro:ot", "SHOW GRANTS FOR reader", 200, String::new()),
     ];
     for (parameters, statement, status, text) in cases {
-        let reply = ask(&client, parameters, &[], statement);
+        let reply = query(&client, parameters, &[], statement);
         assert_eq!(reply.status, status, "{statement}: {}", reply.body);
         assert!(text.is_empty() || reply.body.trim_end() == text, "{statement}: {}", reply.body);
     }
     // Lists only the databases that the user can access.
-    let shown = ask(&client, "u=reader&p=r", &[], "SHOW DATABASES").body;
-    assert!(shown.contains(r#"[["db"]]"#), "{shown}");
+    let databases = query(&client, "u=reader&p=r", &[], "SHOW DATABASES").body;
+    assert!(databases.contains(r#"[["db"]]"#), "{databases}");
 
     let write = |login: &str, database: &str| client.write(&format!("db={database}&{login}"), "m v=1 1\n");
     assert_eq!(write("u=writer&p=w", "db").status, 204);
@@ -212,19 +212,19 @@ fn rights_are_those_of_the_statement_and_its_databases() {
     assert_eq!(write("", "db").status, 401);
 
     // Password changes and revocations take effect immediately, despite the credential cache.
-    ask(&client, "u=root&p=ro:ot", &[], "SET PASSWORD FOR writer = 'w2'");
+    query(&client, "u=root&p=ro:ot", &[], "SET PASSWORD FOR writer = 'w2'");
     assert_eq!(write("u=writer&p=w", "db").status, 401);
     assert_eq!(write("u=writer&p=w2", "db").status, 204);
-    ask(&client, "u=root&p=ro:ot", &[], "REVOKE WRITE ON db FROM writer");
+    query(&client, "u=root&p=ro:ot", &[], "REVOKE WRITE ON db FROM writer");
     assert_eq!(write("u=writer&p=w2", "db").status, 403);
 }
 
 #[test]
-fn every_endpoint_has_a_policy() {
+fn every_endpoint_enforces_its_access_policy() {
     // With `pprof-auth-enabled`, the debug endpoints require credentials even from localhost.
     let node = node_with_users("pprof-auth-enabled = true\nping-auth-enabled = true\n");
     let client = node.client();
-    for (method, path, nobody, reader) in [
+    for (method, path, anonymous, reader) in [
         ("GET", "/ping", 401, 204),
         ("GET", "/health", 401, 200),
         ("GET", "/metrics", 401, 200),
@@ -238,7 +238,7 @@ fn every_endpoint_has_a_policy() {
         ("POST", "/data/process_continuous_queries", 401, 403),
     ] {
         let status = |headers: &[_]| client.request(method, path, headers, b"").status;
-        assert_eq!(status(&[]), nobody, "{path} without credentials");
+        assert_eq!(status(&[]), anonymous, "{path} without credentials");
         assert_eq!(status(&[("Authorization", "Token reader:r")]), reader, "{path} by a reader");
         let root = status(&[("Authorization", "Token root:ro:ot")]);
         assert!(root < 300 || path.contains("prom"), "{path} by an administrator: {root}");
@@ -246,7 +246,7 @@ fn every_endpoint_has_a_policy() {
 }
 
 #[test]
-fn who_may_not_write_does_not_learn_which_databases_there_are() {
+fn unauthenticated_writes_do_not_reveal_databases() {
     let node = node_with_users("");
     let client = node.client();
     for path in [
@@ -267,9 +267,9 @@ fn who_may_not_write_does_not_learn_which_databases_there_are() {
             assert_eq!(reply.status, 401, "{path} {login}: {}", reply.body);
         }
         let reader = client.request("POST", path, &[("Authorization", "Token reader:r")], b"m v=1");
-        let is_named = path.contains("nothere");
+        let is_missing_database = path.contains("nothere");
         assert!(
-            if is_named { reader.status == 404 } else { [400, 403, 404].contains(&reader.status) },
+            if is_missing_database { reader.status == 404 } else { [400, 403, 404].contains(&reader.status) },
             "{path}: {}",
             reader.body
         );
@@ -277,40 +277,40 @@ fn who_may_not_write_does_not_learn_which_databases_there_are() {
 }
 
 #[test]
-fn senders_over_tcp_say_who_they_are() {
+fn tcp_listener_requires_authentication() {
     let port = free_port();
     let node = node_with_users(&format!(
         "[[tcp]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
          batch-timeout = \"50ms\"\n"
     ));
-    let talk = |text: &str| {
+    let send = |text: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
         stream.write_all(text.as_bytes()).expect("sent");
         stream.shutdown(std::net::Shutdown::Write).expect("closed");
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer);
-        answer
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response);
+        response
     };
-    assert_eq!(talk("# auth writer:w\nm v=1 1\n\n"), "ok 1\n");
-    assert_eq!(talk("# auth writer:wrong\nm v=2 2\n\n"), "authorization failed\n");
+    assert_eq!(send("# auth writer:w\nm v=1 1\n\n"), "ok 1\n");
+    assert_eq!(send("# auth writer:wrong\nm v=2 2\n\n"), "authorization failed\n");
     assert_eq!(
-        talk("# auth reader:r\nm v=3 3\n\n"),
+        send("# auth reader:r\nm v=3 3\n\n"),
         "\"reader\" user is not authorized to write to database \"db\"\n"
     );
-    assert_eq!(talk("m v=4 4\n\n"), "unable to parse authentication credentials\n");
-    let count = ask(&node.client(), "u=root&p=ro:ot&db=db", &[], "SELECT count(v) FROM m").body;
+    assert_eq!(send("m v=4 4\n\n"), "unable to parse authentication credentials\n");
+    let count = query(&node.client(), "u=root&p=ro:ot&db=db", &[], "SELECT count(v) FROM m").body;
     assert!(count.contains(",1]"), "{count}");
 }
 
 #[test]
-fn passwords_are_in_no_log_and_no_answer() {
+fn passwords_never_appear_in_logs_or_responses() {
     let mut node = node_with_users("log-enabled = true\n");
     let client = node.client();
     let form = format!("q={}", encode("SET PASSWORD FOR writer = 'geheim'"));
     let headers = [("Content-Type", "application/x-www-form-urlencoded")];
     assert_eq!(client.request("POST", "/query?u=root&p=ro:ot", &headers, form.as_bytes()).status, 200);
-    ask(&client, "u=root&p=ro:ot", &[], "CREATE USER x WITH PASSWORD 'geheim'");
-    let users = ask(&client, "u=root&p=ro:ot", &[], "SHOW USERS").body;
+    query(&client, "u=root&p=ro:ot", &[], "CREATE USER x WITH PASSWORD 'geheim'");
+    let users = query(&client, "u=root&p=ro:ot", &[], "SHOW USERS").body;
     assert!(!users.contains("argon2"), "{users}");
     node.stop();
     let log = node.log();
@@ -319,14 +319,14 @@ fn passwords_are_in_no_log_and_no_answer() {
 }
 
 #[test]
-fn secrets_of_urls_and_bad_statements_are_in_no_log_or_error() {
+fn secrets_in_urls_and_invalid_statements_are_redacted() {
     let mut node = Node::start("log-enabled = true\n[coordinator]\nlog-queries-after = \"1ns\"");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let address = format!("127.0.0.1:{}", free_port());
     let create = "CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS";
     let bound = format!("params={}", encode(r#"{"p":"s3cret"}"#));
-    let mut shown = String::new();
+    let mut output = String::new();
     for (parameters, statement) in [
         ("readonly=true", format!("{create} ALL 'http://me:s3cret@{address}'")),
         ("", format!("{create} ALL 'http://me:s3cret@{address}/?u=me&p=s3cret'")),
@@ -339,17 +339,17 @@ fn secrets_of_urls_and_bad_statements_are_in_no_log_or_error() {
     ] {
         // A GET adds a warning that quotes the statement.
         let path = format!("/query?{parameters}&q={}", encode(&statement));
-        shown += &client.request("GET", &path, &[], b"").body;
+        output += &client.request("GET", &path, &[], b"").body;
     }
-    shown += &client.query_until("", "SHOW STATS FOR 'subscriber'", &address);
+    output += &client.query_until("", "SHOW STATS FOR 'subscriber'", &address);
     for path in ["/debug/vars", "/ui/api/statements", "/ui/api/warnings"] {
-        shown += &client.request("GET", path, &[], b"").body;
+        output += &client.request("GET", path, &[], b"").body;
     }
     // Kapacitor reads its tokens back from this list.
     assert!(client.query("", "SHOW SUBSCRIPTIONS").contains("http://me:s3cret@"));
     node.stop();
-    shown += &node.log();
-    assert!(shown.contains("slow query") && shown.contains("http://me:[REDACTED]@"), "{shown}");
-    let leaks: Vec<&str> = shown.lines().filter(|line| line.contains("s3cret")).collect();
+    output += &node.log();
+    assert!(output.contains("slow query") && output.contains("http://me:[REDACTED]@"), "{output}");
+    let leaks: Vec<&str> = output.lines().filter(|line| line.contains("s3cret")).collect();
     assert!(leaks.is_empty(), "{leaks:#?}");
 }

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use crate::cluster::three_nodes;
 use crate::kill::seed;
-use crate::oracle::random::number;
+use crate::oracle::random::env_number;
 use crate::support::{Load, Node, wait_until};
 
 /// Builds a `tidemarkd` command that uses the node's directories.
 pub fn command(node: &Node, arguments: &[&str]) -> Command {
-    let folder = node.data();
+    let dir = node.data();
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
     command
         .args(arguments)
-        .current_dir(folder)
-        .env("TIDEMARK_META_DIR", folder.join("meta"))
-        .env("TIDEMARK_DATA_DIR", folder.join("data"))
-        .env("TIDEMARK_DATA_WAL_DIR", folder.join("wal"));
+        .current_dir(dir)
+        .env("TIDEMARK_META_DIR", dir.join("meta"))
+        .env("TIDEMARK_DATA_DIR", dir.join("data"))
+        .env("TIDEMARK_DATA_WAL_DIR", dir.join("wal"));
     command
 }
 
@@ -41,13 +41,13 @@ fn lines(from: i64, to: i64) -> String {
     (from..to).map(line).collect()
 }
 
-fn files(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.map(|path| if path.is_dir() { files(&path) } else { 1 }).sum()
+fn count_files(dir: &Path) -> usize {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
 }
 
 #[test]
-fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_other_shards() {
+fn backup_restores_under_a_new_name_and_shard_count() {
     let node = Node::start("[engine]\ncores = 2");
     let client = node.client();
     client.query("", "CREATE DATABASE d");
@@ -57,39 +57,39 @@ fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_othe
     );
     client.query("", "CREATE USER u WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
     assert_eq!(client.write("db=d", &lines(0, 300)).status, 204);
-    let folder = tempfile::tempdir().expect("a directory");
-    let (place, address) = (folder.path().to_str().expect("valid UTF-8"), client.address.as_str());
-    printed(&tidemarkd(&node, &["backup", "-host", address, place]));
-    let before = files(folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (backup_path, address) = (dir.path().to_str().expect("valid UTF-8"), client.address.as_str());
+    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    let before = count_files(dir.path());
     assert_eq!(client.write("db=d", &lines(290, 330)).status, 204);
     client.query("d", "DELETE FROM m WHERE host = 'h7'");
-    printed(&tidemarkd(&node, &["backup", "-host", address, place]));
-    assert!(files(folder.path()) > before);
+    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    assert!(count_files(dir.path()) > before);
 
     let count = |node: &Node, database: &str| node.client().query(database, "SELECT count(n), sum(v) FROM m");
     let want = count(&node, "d");
     assert!(want.contains("[0,323,"), "{want}");
     // Restore into the same server under another name.
-    printed(&tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", place]));
+    printed(&tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]));
     assert_eq!(count(&node, "e"), want);
     assert_eq!(count(&node, "d"), want);
 
     // Round-trip through InfluxDB's portable format.
     let portable = tempfile::tempdir().expect("a directory");
-    let theirs = portable.path().to_str().expect("valid UTF-8");
-    printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, theirs]));
+    let portable_path = portable.path().to_str().expect("valid UTF-8");
+    printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, portable_path]));
     let mut third = Node::start("");
     third.stop();
-    printed(&tidemarkd(&third, &["move-in", theirs]));
-    third.start_again();
+    printed(&tidemarkd(&third, &["move-in", portable_path]));
+    third.restart();
     assert_eq!(count(&third, "d"), want);
 
     let mut other = Node::start("[engine]\ncores = 1");
     other.stop();
     let config = other.data().join("one-core");
     fs::write(&config, "[engine]\ncores = 1\n").expect("written");
-    printed(&tidemarkd(&other, &["restore", "-config", config.to_str().expect("valid UTF-8"), place]));
-    other.start_again();
+    printed(&tidemarkd(&other, &["restore", "-config", config.to_str().expect("valid UTF-8"), backup_path]));
+    other.restart();
     assert_eq!(count(&other, "d"), want);
     assert!(other.client().query("", "SHOW USERS").contains(r#"["u",true]"#));
     let policies = other.client().query("d", "SHOW RETENTION POLICIES");
@@ -97,23 +97,23 @@ fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_othe
 }
 
 #[test]
-fn a_damaged_backup_is_named_and_not_restored() {
+fn restore_rejects_corrupt_metadata() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE d");
     assert_eq!(client.write("db=d", &lines(0, 100)).status, 204);
-    let folder = tempfile::tempdir().expect("a directory");
-    let (place, address) = (folder.path().to_str().expect("valid UTF-8"), client.address.as_str());
-    printed(&tidemarkd(&node, &["backup", "-host", address, place]));
-    let catalogue = folder.path().join("catalogue");
-    fs::write(&catalogue, b"?").expect("written");
-    let refused = tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", place]);
-    assert!(!refused.status.success());
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("catalogue"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let (backup_path, address) = (dir.path().to_str().expect("valid UTF-8"), client.address.as_str());
+    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    let metadata = dir.path().join("catalogue");
+    fs::write(&metadata, b"?").expect("written");
+    let output = tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]);
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("catalogue"));
 }
 
 #[test]
-fn a_page_of_another_website_gets_no_data_and_brings_none() {
+fn transfer_routes_reject_cross_origin_requests() {
     let node = Node::start("");
     let status = |method: &str, path: &str, headers: &[(&str, &str)]| {
         node.client().request(method, path, headers, b"").status
@@ -128,23 +128,25 @@ fn a_page_of_another_website_gets_no_data_and_brings_none() {
 /// Repeatedly backs up a server under write load into one directory. Each backup is restored into a new
 /// server and compared point by point.
 #[test]
-fn a_backup_under_load_has_every_point_acknowledged_before() {
-    let rounds = number("TIDEMARK_BACKUP_ROUNDS", 2);
+fn backup_under_load_contains_all_acknowledged_points() {
+    let rounds = env_number("TIDEMARK_BACKUP_ROUNDS", 2);
     let node = Node::start("[engine]\ncores = 2");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let folder = tempfile::tempdir().expect("a directory");
-    let place = folder.path().to_str().expect("valid UTF-8");
+    let dir = tempfile::tempdir().expect("a directory");
+    let backup_path = dir.path().to_str().expect("valid UTF-8");
     let mut load = Load::new(seed("backup"));
     for round in 1..=rounds {
         load.run(&client, || std::thread::sleep(Duration::from_millis(700)));
         let before = load.acknowledged();
         load.begin_copy();
-        load.run(&client, || _ = printed(&tidemarkd(&node, &["backup", "-host", &client.address, place])));
+        load.run(&client, || {
+            _ = printed(&tidemarkd(&node, &["backup", "-host", &client.address, backup_path]))
+        });
         let mut other = Node::start("[engine]\ncores = 1");
         other.stop();
-        printed(&tidemarkd(&other, &["restore", place]));
-        other.start_again();
+        printed(&tidemarkd(&other, &["restore", backup_path]));
+        other.restart();
         load.check_copy(&other.client(), &format!("round {round}"));
         println!(
             "round {round}: {before} batches acknowledged before the backup, {} after",
@@ -162,7 +164,7 @@ fn sums(node: &Node) -> String {
 }
 
 #[test]
-fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_size() {
+fn cluster_backup_restores_into_a_different_cluster_size() {
     let nodes = three_nodes();
     nodes[0]
         .client()
@@ -175,29 +177,29 @@ fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_siz
         );
     }
     nodes[0].client().query("two", "DELETE FROM m WHERE host = 'h7'");
-    let folder = tempfile::tempdir().expect("a directory");
-    let place = folder.path().to_str().expect("valid UTF-8");
-    printed(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, place]));
+    let dir = tempfile::tempdir().expect("a directory");
+    let backup_path = dir.path().to_str().expect("valid UTF-8");
+    printed(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, backup_path]));
     let want = sums(&nodes[0]);
     assert!(want.contains("\"h7\"") && want.matches("\"h8\"").count() == 2, "{want}");
-    let verified = printed(&tidemarkd(&nodes[2], &["inspect", "verify", place]));
+    let verified = printed(&tidemarkd(&nodes[2], &["inspect", "verify", backup_path]));
     assert!(verified.contains("no corruption found"), "{verified}");
     // A second backup through another node downloads nothing.
-    let again = printed(&tidemarkd(&nodes[0], &["backup", "-host", &nodes[0].client().address, place]));
+    let again = printed(&tidemarkd(&nodes[0], &["backup", "-host", &nodes[0].client().address, backup_path]));
     assert!(again.contains("\n0 bytes in "), "{again}");
 
     // Restore into one stopped node, then restore that node's backup into a running two-node cluster.
     let mut alone = Node::start("[engine]\ncores = 2");
     alone.stop();
-    printed(&tidemarkd(&alone, &["restore", place]));
-    alone.start_again();
+    printed(&tidemarkd(&alone, &["restore", backup_path]));
+    alone.restart();
     assert_eq!(sums(&alone), want);
     let other = tempfile::tempdir().expect("a directory");
-    let place = other.path().to_str().expect("valid UTF-8");
-    printed(&tidemarkd(&alone, &["backup", "-host", &alone.client().address, place]));
+    let backup_path = other.path().to_str().expect("valid UTF-8");
+    printed(&tidemarkd(&alone, &["backup", "-host", &alone.client().address, backup_path]));
     let first = Node::start_member("");
     let second = Node::start_member(&first.bind_address);
-    printed(&tidemarkd(&second, &["restore", "-host", &second.client().address, place]));
+    printed(&tidemarkd(&second, &["restore", "-host", &second.client().address, backup_path]));
     assert_eq!(sums(&first), want);
     assert_eq!(sums(&second), want);
 
@@ -206,10 +208,10 @@ fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_siz
     node.stop();
     let out = other.path().join("out");
     let out = out.to_str().expect("valid UTF-8");
-    let refused = tidemarkd(&node, &["move-out", out]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("-backup COPY"));
-    let moved = printed(&tidemarkd(&node, &["move-out", "-backup", place, out]));
-    assert!(moved.contains("two.autogen: 784 values"), "{moved}");
+    let rejected = tidemarkd(&node, &["move-out", out]);
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("-backup COPY"));
+    let exported = printed(&tidemarkd(&node, &["move-out", "-backup", backup_path, out]));
+    assert!(exported.contains("two.autogen: 784 values"), "{exported}");
 }
 
 #[test]
@@ -226,7 +228,7 @@ fn restore_keeps_the_progress_of_an_existing_continuous_query() {
     wait_until("the query has run again", || progress() != backed_up);
     node.stop();
     node.configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false".to_owned();
-    node.start_again();
+    node.restart();
     let before = progress();
     printed(&tidemarkd(&node, &["restore", "-host", &client.address, "backup"]));
     assert_eq!(progress(), before);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::{Client, Node, encode, wait_until};
 
 /// Time for a query to reach the phase under test.
-const INTO_THE_PHASE: Duration = Duration::from_millis(300);
+const PHASE_DELAY: Duration = Duration::from_millis(300);
 
 /// Maximum CPU time that an idle node uses in [`IDLE_WINDOW`].
 const IDLE_CPU: Duration = Duration::from_millis(50);
@@ -15,7 +15,7 @@ const IDLE_WINDOW: Duration = Duration::from_millis(250);
 
 /// How a query is cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum CancelMethod {
     Kill,
     ClientGone,
     /// `query-timeout`.
@@ -26,16 +26,16 @@ fn lines(count: u64, line: impl Fn(u64) -> String) -> String {
     (0..count).map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn prepared(configuration: &str) -> Node {
+fn node_with_data(configuration: &str) -> Node {
     let node = Node::start(configuration);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let second = 1_000_000_000;
     for body in [
-        lines(2_000, |at| format!("text,host=h{} s=\"{}\" {}", at % 20, unlike(at), at * second)),
+        lines(2_000, |at| format!("text,host=h{} s=\"{}\" {}", at % 20, random_string(at), at * second)),
         lines(20_000, |at| format!("m,host=a v={} {}", at % 100, at * second)),
         lines(2_000, |at| format!("kind{at},host=a v=1 1")),
-        lines(10_000, |at| format!("tagged,t={} v=1 1", unlike(at))),
+        lines(10_000, |at| format!("tagged,t={} v=1 1", random_string(at))),
     ] {
         assert_eq!(client.write("db=db", &body).status, 204);
     }
@@ -43,7 +43,7 @@ fn prepared(configuration: &str) -> Node {
 }
 
 /// Returns 600 pseudorandom `a` and `b` characters, seeded by `number`.
-fn unlike(number: u64) -> String {
+fn random_string(number: u64) -> String {
     let mut state = number;
     let words = std::iter::repeat_with(|| {
         // The generator SplitMix64.
@@ -57,7 +57,7 @@ fn unlike(number: u64) -> String {
 }
 
 /// Returns a query that lists all series of `tagged` and spends milliseconds on each.
-fn listing() -> String {
+fn slow_show_series() -> String {
     // No value matches, and there is no required literal that would let the regex fail early.
     let differs = (500..503).map(|length| format!("t !~ /[ab]*a[ab]{{{length}}}[c-z]/"));
     format!("SHOW SERIES FROM tagged WHERE {}", differs.collect::<Vec<_>>().join(" AND "))
@@ -69,7 +69,7 @@ fn statements() -> Vec<(&'static str, String)> {
     // No row matches, and finding that out takes one step per regex state and byte.
     let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
-        ("listing", listing()),
+        ("listing", slow_show_series()),
         ("planning", format!("SELECT v FROM {}", times("/kind/", 50))),
         ("scanning", format!("SELECT count(s) FROM {} WHERE s =~ /{pattern}/", times("text", 1_000))),
         (
@@ -83,9 +83,9 @@ fn statements() -> Vec<(&'static str, String)> {
     ]
 }
 
-fn running(client: &Client) -> Vec<u64> {
-    let answer = client.query("", "SHOW QUERIES");
-    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+fn running_query_ids(client: &Client) -> Vec<u64> {
+    let response = client.query("", "SHOW QUERIES");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     let others = rows.iter().filter(|row| row[1] != "SHOW QUERIES");
     others.filter_map(|row| row[0].as_u64()).collect()
@@ -97,7 +97,7 @@ fn is_idle(node: &Node) -> bool {
     node.cpu_time() - before < IDLE_CPU
 }
 
-fn check(node: &Node, phase: &str, statement: &str, how: End) {
+fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
     let client = node.client();
     let timeouts = || node.log().matches("query timed out").count();
     let timeouts_before = timeouts();
@@ -110,46 +110,46 @@ fn check(node: &Node, phase: &str, statement: &str, how: End) {
         body.len()
     )
     .expect("sent");
-    if how == End::Timeout {
+    if how == CancelMethod::Timeout {
         // On a busy machine, the query may time out before SHOW QUERIES lists it.
         wait_until(&format!("{phase}: the query times out"), || timeouts() > timeouts_before);
     } else {
         let mut ids = Vec::new();
         wait_until(&format!("{phase}: the query is listed"), || {
-            ids = running(&client);
+            ids = running_query_ids(&client);
             !ids.is_empty()
         });
-        std::thread::sleep(INTO_THE_PHASE);
+        std::thread::sleep(PHASE_DELAY);
         match how {
-            End::Kill => drop(client.query("", &format!("KILL QUERY {}", ids[0]))),
+            CancelMethod::Kill => drop(client.query("", &format!("KILL QUERY {}", ids[0]))),
             _ => drop(stream),
         }
     }
-    wait_until(&format!("{phase}, {how:?}: the query is gone"), || running(&client).is_empty());
+    wait_until(&format!("{phase}, {how:?}: the query is gone"), || running_query_ids(&client).is_empty());
     wait_until(&format!("{phase}, {how:?}: all cores are idle"), || is_idle(node));
 }
 
 #[test]
-fn killed_queries_end_in_every_phase_on_every_core() {
-    let node = prepared("");
+fn kill_stops_a_query_in_every_phase() {
+    let node = node_with_data("");
     for (phase, statement) in statements() {
-        check(&node, phase, &statement, End::Kill);
+        check(&node, phase, &statement, CancelMethod::Kill);
     }
 }
 
 #[test]
-fn queries_whose_client_is_gone_end_in_every_phase_on_every_core() {
-    let node = prepared("");
+fn disconnect_stops_a_query_in_every_phase() {
+    let node = node_with_data("");
     for (phase, statement) in statements() {
-        check(&node, phase, &statement, End::ClientGone);
+        check(&node, phase, &statement, CancelMethod::ClientGone);
     }
 }
 
 #[test]
-fn queries_whose_time_is_over_end_in_every_phase_on_every_core() {
-    let node = prepared("[coordinator]\nquery-timeout = \"1s\"\nlog-timedout-queries = true\n");
+fn timeout_stops_a_query_in_every_phase() {
+    let node = node_with_data("[coordinator]\nquery-timeout = \"1s\"\nlog-timedout-queries = true\n");
     for (phase, statement) in statements() {
-        check(&node, phase, &statement, End::Timeout);
+        check(&node, phase, &statement, CancelMethod::Timeout);
     }
 }
 
@@ -161,17 +161,17 @@ fn query_bytes(client: &Client) -> Vec<u64> {
 }
 
 #[test]
-fn a_killed_listing_is_answered_when_all_cores_have_given_its_memory_back() {
-    let node = prepared("[engine]\ncores = 2\n");
+fn killed_show_series_frees_memory_before_responding() {
+    let node = node_with_data("[engine]\ncores = 2\n");
     let client = node.client();
     for _ in 0..3 {
         assert_eq!(query_bytes(&client), [0, 0]);
-        let asking = node.client();
-        let asked = std::thread::spawn(move || asking.query("db", &listing()));
+        let query_client = node.client();
+        let query_thread = std::thread::spawn(move || query_client.query("db", &slow_show_series()));
         wait_until("both cores hold series", || query_bytes(&client).iter().all(|bytes| *bytes > 0));
-        client.query("", &format!("KILL QUERY {}", running(&client)[0]));
-        let answer = asked.join().expect("answered");
-        assert!(answer.contains("query interrupted"), "{answer}");
+        client.query("", &format!("KILL QUERY {}", running_query_ids(&client)[0]));
+        let response = query_thread.join().expect("answered");
+        assert!(response.contains("query interrupted"), "{response}");
         assert_eq!(query_bytes(&client), [0, 0], "memory is still held");
     }
 }

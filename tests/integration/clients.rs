@@ -24,18 +24,18 @@ use crate::support::{Client, Node, encode, wait_until};
 #[derive(Default)]
 struct Case {
     comments: Vec<String>,
-    is_new: bool,
+    requires_1_8: bool,
     method: String,
     path: String,
     headers: Vec<(String, String)>,
     body: Vec<String>,
     form: Vec<String>,
     status: u16,
-    wanted_headers: Vec<(String, String)>,
-    wanted_body: Vec<String>,
+    expected_headers: Vec<(String, String)>,
+    expected_body: Vec<String>,
 }
 
-fn header(line: &str) -> Option<(String, String)> {
+fn parse_header(line: &str) -> Option<(String, String)> {
     let (name, value) = line.split_once(':')?;
     Some((name.to_owned(), value.trim().to_owned()))
 }
@@ -46,23 +46,23 @@ fn parse(text: &str) -> Vec<Case> {
         .map(|block| {
             let mut case = Case::default();
             for line in block.lines() {
-                let is_answer = case.status != 0;
+                let is_response = case.status != 0;
                 if line.starts_with("--") {
                     case.comments.push(line.to_owned());
                 } else if let Some(status) = line.strip_prefix("=> ") {
                     case.status = status.parse().expect("a status");
                 } else if let Some(text) = line.strip_prefix("| ").or((line == "|").then_some("")) {
-                    if is_answer { &mut case.wanted_body } else { &mut case.body }.push(text.to_owned());
+                    if is_response { &mut case.expected_body } else { &mut case.body }.push(text.to_owned());
                 } else if let Some(field) = line.strip_prefix("& ") {
                     case.form.push(field.to_owned());
                 } else if case.method.is_empty() {
                     let request = line.strip_prefix("1.8 ");
-                    case.is_new = request.is_some();
+                    case.requires_1_8 = request.is_some();
                     let (method, path) = request.unwrap_or(line).split_once(' ').expect("method and path");
                     (case.method, case.path) = (method.to_owned(), path.to_owned());
                 } else {
-                    let header = header(line).unwrap_or_else(|| panic!("invalid header: {line:?}"));
-                    if is_answer { &mut case.wanted_headers } else { &mut case.headers }.push(header);
+                    let header = parse_header(line).unwrap_or_else(|| panic!("invalid header: {line:?}"));
+                    if is_response { &mut case.expected_headers } else { &mut case.headers }.push(header);
                 }
             }
             case
@@ -77,7 +77,7 @@ impl Case {
         self.path.chars().map(|c| if plain(c) { c.to_string() } else { encode(&c.to_string()) }).collect()
     }
 
-    fn play(&self, client: &Client) -> crate::support::client::Reply {
+    fn send(&self, client: &Client) -> crate::support::client::Reply {
         let mut headers: Vec<(&str, &str)> =
             self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let mut body = self.body.join("\n").into_bytes();
@@ -98,29 +98,29 @@ impl Case {
     }
 
     fn check(&self, client: &Client) {
-        let reply = self.play(client);
-        let what = format!("{} {}", self.method, self.path);
-        assert_eq!(reply.status, self.status, "{what}: {}", reply.body);
-        for (name, value) in &self.wanted_headers {
+        let reply = self.send(client);
+        let request = format!("{} {}", self.method, self.path);
+        assert_eq!(reply.status, self.status, "{request}: {}", reply.body);
+        for (name, value) in &self.expected_headers {
             let got = reply.header(&name.to_lowercase());
-            assert!(got.is_some_and(|got| value.is_empty() || got == value), "{what}: {name} is {got:?}");
+            assert!(got.is_some_and(|got| value.is_empty() || got == value), "{request}: {name} is {got:?}");
         }
-        assert_eq!(reply.body.lines().collect::<Vec<_>>(), self.wanted_body, "{what}");
+        assert_eq!(reply.body.lines().collect::<Vec<_>>(), self.expected_body, "{request}");
     }
 
-    fn put(&self, out: &mut String) {
+    fn write_to(&self, out: &mut String) {
         for comment in &self.comments {
             *out += &format!("{comment}\n");
         }
-        *out += &format!("{}{} {}\n", if self.is_new { "1.8 " } else { "" }, self.method, self.path);
+        *out += &format!("{}{} {}\n", if self.requires_1_8 { "1.8 " } else { "" }, self.method, self.path);
         let line = |(name, value): &(String, String)| format!("{name}: {value}").trim_end().to_owned() + "\n";
         let text = |prefix: &str, text: &String| format!("{prefix} {text}").trim_end().to_owned() + "\n";
         *out += &self.headers.iter().map(line).collect::<String>();
         *out += &self.body.iter().map(|body| text("|", body)).collect::<String>();
         *out += &self.form.iter().map(|field| text("&", field)).collect::<String>();
         *out += &format!("=> {}\n", self.status);
-        *out += &self.wanted_headers.iter().map(line).collect::<String>();
-        *out += &self.wanted_body.iter().map(|body| text("|", body)).collect::<String>();
+        *out += &self.expected_headers.iter().map(line).collect::<String>();
+        *out += &self.expected_body.iter().map(|body| text("|", body)).collect::<String>();
     }
 }
 
@@ -128,20 +128,20 @@ impl Case {
 fn record(file: &Path, mut cases: Vec<Case>, client: &Client) {
     let mut out = String::new();
     for case in &mut cases {
-        if !case.is_new {
-            let reply = case.play(client);
+        if !case.requires_1_8 {
+            let reply = case.send(client);
             case.status = reply.status;
-            case.wanted_body = reply.body.lines().map(str::to_owned).collect();
+            case.expected_body = reply.body.lines().map(str::to_owned).collect();
         }
         if !out.is_empty() {
             out.push('\n');
         }
-        case.put(&mut out);
+        case.write_to(&mut out);
     }
     std::fs::write(file, out).expect("the file can be written");
 }
 
-fn play(name: &str) {
+fn run_cases(name: &str) {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/integration/cases/{name}.case"));
     let cases = parse(&std::fs::read_to_string(&file).expect("the case file is readable"));
     if let Ok(address) = std::env::var("TIDEMARK_CASES_RECORD") {
@@ -153,37 +153,37 @@ fn play(name: &str) {
 
 #[test]
 fn grafana() {
-    play("grafana");
+    run_cases("grafana");
 }
 
 #[test]
 fn telegraf() {
-    play("telegraf");
+    run_cases("telegraf");
 }
 
 #[test]
 fn home_assistant() {
-    play("home_assistant");
+    run_cases("home_assistant");
 }
 
 #[test]
 fn proxmox() {
-    play("proxmox");
+    run_cases("proxmox");
 }
 
 #[test]
 fn chronograf() {
-    play("chronograf");
+    run_cases("chronograf");
 }
 
 #[test]
 fn kapacitor() {
-    play("kapacitor");
+    run_cases("kapacitor");
 }
 
 #[test]
-fn answers_that_clients_match_on() {
-    play("answers");
+fn responses_that_clients_match_on() {
+    run_cases("answers");
 }
 
 /// Telegraf's `inputs.influxdb` expects an object of statistics and integer memory counters.
@@ -224,14 +224,15 @@ fn debug_requests_count_by_user_and_address() {
         let path = format!("/debug/requests?seconds={seconds}");
         seconds *= 2;
         std::thread::scope(|scope| {
-            let counting = scope.spawn(|| client.request("GET", &path, &[], b"").body);
+            let sampler = scope.spawn(|| client.request("GET", &path, &[], b"").body);
             std::thread::sleep(Duration::from_millis(250 * seconds));
             for _ in 0..8 {
                 assert_eq!(client.write("db=db&u=me&p=x", "m v=1 1\n").status, 204);
             }
             client.query("db", "SELECT * FROM m");
-            let wanted = r#"{"127.0.0.1":{"writes":0,"queries":1},"me:127.0.0.1":{"writes":8,"queries":0}}"#;
-            counting.join().expect("no panic").trim_end() == wanted
+            let expected =
+                r#"{"127.0.0.1":{"writes":0,"queries":1},"me:127.0.0.1":{"writes":8,"queries":0}}"#;
+            sampler.join().expect("no panic").trim_end() == expected
         })
     });
 }

@@ -17,12 +17,12 @@ pub fn three_nodes() -> [Node; 3] {
     let first = Node::start_member("");
     let member = first.bind_address.clone();
     let nodes = [first, Node::start_member(&member), Node::start_member(&member)];
-    have_caught_up(&nodes);
+    wait_until_caught_up(&nodes);
     nodes
 }
 
-fn have_caught_up(nodes: &[Node; 3]) {
-    wait_until("all nodes have caught up", || are_up(nodes));
+fn wait_until_caught_up(nodes: &[Node; 3]) {
+    wait_until("all nodes have caught up", || all_nodes_up(nodes));
 }
 
 /// Waits until these nodes know that all three vote. The cluster then survives the loss of any node.
@@ -36,7 +36,7 @@ pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
 }
 
 /// Returns whether every node reports all nodes as up to date, so that each reads from its own replicas.
-pub fn are_up(nodes: &[Node; 3]) -> bool {
+pub fn all_nodes_up(nodes: &[Node; 3]) -> bool {
     nodes.iter().all(|node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6)
 }
 
@@ -52,45 +52,45 @@ fn write(node: &Node, level: &str, lines: &str) -> u16 {
 }
 
 /// Asserts that every node counts `points` points.
-fn all_have(nodes: &[&Node], points: u64) {
+fn assert_point_count(nodes: &[&Node], points: u64) {
     for node in nodes {
-        let answer = node.client().query("d", COUNT);
-        assert!(answer.contains(&format!(",{points},")), "expected {points} points, got {answer}");
+        let response = node.client().query("d", COUNT);
+        assert!(response.contains(&format!(",{points},")), "expected {points} points, got {response}");
     }
 }
 
 #[test]
-fn three_nodes_answer_alike_while_one_is_gone_and_when_it_is_back() {
+fn nodes_agree_during_and_after_an_outage() {
     let [first, mut second, third] = three_nodes();
     first.client().query("", "CREATE DATABASE d WITH REPLICATION 2");
     assert_eq!(write(&third, "all", &lines(0)), 204);
-    all_have(&[&first, &second, &third], 2_000);
+    assert_point_count(&[&first, &second, &third], 2_000);
 
     second.kill();
-    all_have(&[&first, &third], 2_000);
+    assert_point_count(&[&first, &third], 2_000);
     let servers = || third.client().query("", "SHOW SERVERS");
     wait_until("the killed node is listed as unreachable", || {
         servers().matches("\"silent for ").count() == 2
     });
     assert_eq!(write(&first, "one", &lines(100)), 204);
-    let refused = write(&third, "all", &lines(200));
-    assert_eq!(refused, 503, "a replica is down");
+    let status = write(&third, "all", &lines(200));
+    assert_eq!(status, 503, "a replica is down");
     // Live replicas still store the failed write, but the response does not wait for them.
     for node in [&first, &third] {
         wait_until("the live replicas have the write", || node.client().query("d", COUNT).contains(",6000,"));
     }
 
-    second.start_again();
-    let is_back = || second.client().query("d", COUNT).contains(",6000,");
-    let took = wait_until("the restarted node has all points", is_back);
+    second.restart();
+    let has_recovered = || second.client().query("d", COUNT).contains(",6000,");
+    let took = wait_until("the restarted node has all points", has_recovered);
     assert!(took < Duration::from_secs(20), "{took:?}");
-    all_have(&[&first, &second, &third], 6_000);
+    assert_point_count(&[&first, &second, &third], 6_000);
     wait_until("all are listed as up", || servers().matches("\"up\"").count() == 6);
     assert_eq!(servers().matches("\"leader\"").count(), 1, "{}", servers());
 }
 
 /// Queries whose results are compared between a single node and a cluster.
-const QUESTIONS: [&str; 24] = [
+const QUERIES: [&str; 24] = [
     "SELECT count(f), mean(f), sum(i), min(f), max(i), spread(f) FROM m",
     "SELECT count(s), count(b), count(distinct(s)) FROM m",
     "SELECT mean(f), stddev(f), median(f), mode(i), percentile(f, 90) FROM m GROUP BY time(1h) fill(previous)",
@@ -135,45 +135,45 @@ fn mixed_lines() -> String {
 
 /// Returns the results of all queries without the staleness warning. The warning appears briefly after a node
 /// dies, because the others cannot confirm that they have its last writes.
-fn answers(node: &Node) -> Vec<String> {
-    let answers = QUESTIONS.iter().map(|question| node.client().query("d", question));
-    answers.map(|answer| answer.replace(MAY_LACK_ROWS, "")).collect()
+fn query_results(node: &Node) -> Vec<String> {
+    let responses = QUERIES.iter().map(|query| node.client().query("d", query));
+    responses.map(|response| response.replace(MISSING_ROWS_WARNING, "")).collect()
 }
 
 /// The warning in a response when every replica was down or is missing recent writes.
-pub const MAY_LACK_ROWS: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written rows \
+pub const MISSING_ROWS_WARNING: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written rows \
     may be missing: no replica has caught up yet\"}]";
 
 #[test]
-fn three_nodes_answer_as_one_whoever_of_them_is_gone() {
-    let alone = Node::start("[engine]\ncores = 1");
+fn cluster_matches_a_single_node_with_any_node_down() {
+    let standalone = Node::start("[engine]\ncores = 1");
     let mut nodes = three_nodes();
-    for (node, copies) in [(&alone, 1), (&nodes[0], 2)] {
-        node.client().query("", &format!("CREATE DATABASE d WITH REPLICATION {copies}"));
+    for (node, replicas) in [(&standalone, 1), (&nodes[0], 2)] {
+        node.client().query("", &format!("CREATE DATABASE d WITH REPLICATION {replicas}"));
         node.client().query("", "CREATE DATABASE e WITH REPLICATION 1");
         assert_eq!(write(node, "all", &mixed_lines()), 204);
     }
-    let expected = answers(&alone);
-    assert!(expected.iter().all(|answer| answer.contains("\"series\"")), "{expected:#?}");
+    let expected = query_results(&standalone);
+    assert!(expected.iter().all(|response| response.contains("\"series\"")), "{expected:#?}");
     let check = |node: &Node, when: &str| {
-        for ((question, expected), found) in QUESTIONS.iter().zip(&expected).zip(answers(node)) {
-            assert_eq!(found, *expected, "{when}: {question}");
+        for ((query, expected), found) in QUERIES.iter().zip(&expected).zip(query_results(node)) {
+            assert_eq!(found, *expected, "{when}: {query}");
         }
     };
     nodes.iter().for_each(|node| check(node, "all nodes up"));
-    for gone in 0..3 {
-        nodes[gone].kill();
-        for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != gone) {
-            check(node, &format!("node {} is down, querying node {}", gone + 1, at + 1));
+    for down in 0..3 {
+        nodes[down].kill();
+        for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != down) {
+            check(node, &format!("node {} is down, querying node {}", down + 1, at + 1));
         }
-        nodes[gone].start_again();
-        check(&nodes[gone], "after the restart");
-        have_caught_up(&nodes);
+        nodes[down].restart();
+        check(&nodes[down], "after the restart");
+        wait_until_caught_up(&nodes);
     }
 }
 
 #[test]
-fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
+fn ddl_is_visible_cluster_wide_and_survives_leader_loss() {
     let [mut first, second, third] = three_nodes();
     first.client().query("", "CREATE DATABASE d");
     assert_eq!(write(&second, "one", &lines(0)), 204, "the second node sees the database immediately");
@@ -186,14 +186,14 @@ fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
     wait_until("the third node sees the new database", || {
         third.client().query("", "SHOW DATABASES").contains("[\"e\"]")
     });
-    first.start_again();
+    first.restart();
     wait_until("the restarted node sees the new database", || {
         first.client().query("", "SHOW DATABASES").contains("[\"e\"]")
     });
 }
 
 #[test]
-fn a_listener_writes_at_the_level_of_its_configuration() {
+fn listener_uses_its_configured_consistency_level() {
     let ports = [("quorum", free_port()), ("all", free_port())];
     let [mut first, second, mut third] = three_nodes();
     first.client().query("", "CREATE DATABASE d WITH REPLICATION 3");
@@ -203,7 +203,7 @@ fn a_listener_writes_at_the_level_of_its_configuration() {
             "\n[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"d\"\nconsistency-level = \"{level}\""
         );
     }
-    first.start_again();
+    first.restart();
     let put = |(_, port): (&str, u16)| {
         let point = br#"{"metric":"m","timestamp":1500000000,"value":2,"tags":{"h":"a"}}"#;
         Client { address: format!("127.0.0.1:{port}") }.request("POST", "/api/put", &[], point).status
@@ -215,35 +215,35 @@ fn a_listener_writes_at_the_level_of_its_configuration() {
 }
 
 #[test]
-fn a_node_that_joins_without_a_port_for_the_others_does_not_start() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = taken.local_addr().expect("a local address").to_string();
-    let refused = Node::refusal_to_join(&address, "127.0.0.1:1");
+fn joining_node_fails_to_start_if_its_rpc_port_is_in_use() {
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = occupied.local_addr().expect("a local address").to_string();
+    let error = Node::join_error(&address, "127.0.0.1:1");
     let expected = format!("cannot join the cluster: failed to listen on bind-address {address}");
-    assert!(refused.contains(&expected), "{refused}");
+    assert!(error.contains(&expected), "{error}");
 }
 
 #[test]
-fn two_of_three_go_on_after_all_were_killed_and_one_may_have_moved() {
+fn majority_recovers_from_full_outage_with_a_new_address() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
     wait_for_three_voters(&nodes);
     nodes.iter_mut().for_each(Node::kill);
     nodes[2].bind_address = format!("127.0.0.1:{}", free_port());
-    nodes[0].start_again();
-    nodes[2].start_again();
+    nodes[0].restart();
+    nodes[2].restart();
     wait_until("a quorum write succeeds", || write(&nodes[2], "quorum", &lines(100)) == 204);
     wait_until("a metadata change commits", || {
         !nodes[0].client().query("", "CREATE DATABASE e").contains("error")
     });
-    all_have(&[&nodes[0], &nodes[2]], 4_000);
-    nodes[1].start_again();
-    all_have(&[&nodes[1]], 4_000);
+    assert_point_count(&[&nodes[0], &nodes[2]], 4_000);
+    nodes[1].restart();
+    assert_point_count(&[&nodes[1]], 4_000);
 }
 
 #[test]
-fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
+fn nodes_reconnect_after_all_addresses_change() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 1");
     assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
@@ -255,16 +255,16 @@ fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
     let members = nodes.each_ref().map(|node| node.bind_address.as_str()).join(",");
     for node in &mut nodes {
         node.join_at(&members);
-        node.start_again();
+        node.restart();
     }
-    have_caught_up(&nodes);
+    wait_until_caught_up(&nodes);
     assert_eq!(write(&nodes[1], "all", &lines(WEEK)), 204);
-    all_have(&nodes.each_ref(), 4_000);
+    assert_point_count(&nodes.each_ref(), 4_000);
 }
 
 /// Also tests a rolling upgrade if `TIDEMARK_BINARY` points to an earlier release.
 #[test]
-fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
+fn rolling_restart_fails_no_requests() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     let batches = AtomicU64::new(0);
@@ -278,8 +278,8 @@ fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
                 // Five batches include one that starts a shard group.
                 let wanted = batches.load(Relaxed) + 5;
                 wait_until("writes succeed while the node is down", || batches.load(Relaxed) >= wanted);
-                nodes[at].start_again();
-                have_caught_up(&nodes);
+                nodes[at].restart();
+                wait_until_caught_up(&nodes);
                 wait_for_three_voters(&nodes[at..]);
             });
             for client in others.iter().cycle().take_while(|_| !restart.is_finished()) {
@@ -288,8 +288,8 @@ fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
                     .write("db=d&precision=s&consistency=quorum", &lines(batches.load(Relaxed) * WEEK / 4));
                 assert_eq!(reply.status, 204, "node {} restarts: {}", at + 1, reply.body);
                 batches.fetch_add(1, Relaxed);
-                let answer = client.query("d", COUNT);
-                assert!(!answer.contains("error"), "node {} restarts: {answer}", at + 1);
+                let response = client.query("d", COUNT);
+                assert!(!response.contains("error"), "node {} restarts: {response}", at + 1);
             }
         });
     }
@@ -300,7 +300,7 @@ fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
 }
 
 #[test]
-fn what_is_deleted_while_a_node_is_away_is_not_there_when_it_is_back() {
+fn deletes_during_an_outage_apply_after_restart() {
     let [first, mut second, third] = three_nodes();
     first.client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     first.client().query("", "CREATE DATABASE gone WITH REPLICATION 3");
@@ -309,26 +309,26 @@ fn what_is_deleted_while_a_node_is_away_is_not_there_when_it_is_back() {
     second.kill();
     third.client().query("d", "DELETE FROM m WHERE h = 'h3'");
     third.client().query("", "DROP DATABASE gone");
-    all_have(&[&first, &third], 1_900);
-    second.start_again();
-    all_have(&[&second], 1_900);
+    assert_point_count(&[&first, &third], 1_900);
+    second.restart();
+    assert_point_count(&[&second], 1_900);
     assert!(!second.client().query("", "SHOW DATABASES").contains("gone"));
 }
 
 #[test]
-fn nothing_acknowledged_at_quorum_is_lost_when_nodes_are_killed_in_turn() {
+fn quorum_writes_survive_rolling_kills() {
     let seed = seed("TIDEMARK_KILL_SEED");
     let (mut random, mut nodes) = (Random::new(seed), three_nodes());
     nodes[0].client().query("", "CREATE DATABASE db WITH REPLICATION 3");
     let clients = nodes.each_ref().map(Node::client);
     wait_for_three_voters(&nodes);
-    let mut load = Load::new(seed).of_a_cluster();
+    let mut load = Load::new(seed).for_cluster();
     load.run_on(&clients, |load| {
         for node in &mut nodes {
             load.wait_for_acknowledgments(5 + random.below(20));
             node.kill();
             load.wait_for_acknowledgments(5 + random.below(30));
-            node.start_again();
+            node.restart();
         }
     });
     let stored = || clients.each_ref().map(load::read_all);

@@ -15,7 +15,7 @@ fn tidemarkd(arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn configuration_values_that_influxdb_accepts_are_accepted() {
+fn config_accepts_values_that_influxdb_accepts() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     // The setting is a line of the section, or an environment variable if the section is empty.
     let check = |section: &str, setting: &str, expected: &str| {
@@ -54,7 +54,7 @@ fn closed_pipe() -> PipeWriter {
 }
 
 #[test]
-fn a_closed_pipe_does_not_change_the_result_of_a_command() {
+fn closed_pipe_does_not_change_exit_code() {
     let check = |mut command: Command, expected| {
         let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status().expect("it runs");
         assert_eq!(status.code(), Some(expected), "{command:?}");
@@ -98,7 +98,7 @@ fn every_spelling_of_version_prints_the_commit() {
 }
 
 #[test]
-fn a_socket_mode_written_as_an_octal_integer_is_rejected() {
+fn octal_integer_socket_mode_is_rejected() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n[http]\nunix-socket-permissions = 0o660\n";
     std::fs::write(file.path(), text).expect("written");

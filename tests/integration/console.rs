@@ -2,31 +2,31 @@
 
 use crate::support::{Client, Node, Reply, encode, wait_until};
 
-fn ask(client: &Client, headers: &[(&str, &str)], parameters: &str, statement: &str) -> Reply {
+fn query(client: &Client, headers: &[(&str, &str)], parameters: &str, statement: &str) -> Reply {
     client.request("POST", &format!("/query?{parameters}&q={}", encode(statement)), headers, b"")
 }
 
-fn told(client: &Client, headers: &[(&str, &str)], path: &str) -> serde_json::Value {
+fn get_json(client: &Client, headers: &[(&str, &str)], path: &str) -> serde_json::Value {
     let reply = client.request("GET", path, headers, b"");
     assert_eq!(reply.status, 200, "{path}: {}", reply.body);
     serde_json::from_str(&reply.body).unwrap_or_else(|error| panic!("{path}: {error}: {}", reply.body))
 }
 
 #[test]
-fn browsers_get_the_page_and_everybody_else_what_was_there_before() {
+fn root_redirects_only_browsers_to_the_console() {
     let node = Node::start("");
     let client = node.client();
     let root = client.request("GET", "/", &[("Accept", "text/html,*/*;q=0.8")], b"");
     assert_eq!((root.status, root.header("location")), (302, Some("ui/")));
-    let before = client.request("GET", "/", &[("Accept", "*/*")], b"");
-    assert_eq!((before.status, before.body.as_str()), (404, "404 page not found\n"));
+    let non_browser = client.request("GET", "/", &[("Accept", "*/*")], b"");
+    assert_eq!((non_browser.status, non_browser.body.as_str()), (404, "404 page not found\n"));
     let page = client.request("GET", "/ui/", &[], b"");
     assert!(page.status == 200 && page.body.contains("<title>Tidemark</title>"), "{page:?}");
     assert!(
         page.header("content-security-policy").is_some_and(|policy| policy.starts_with("default-src 'none'"))
     );
-    let tag = page.header("etag").expect("a tag");
-    assert_eq!(client.request("GET", "/ui/", &[("If-None-Match", tag)], b"").status, 304);
+    let etag = page.header("etag").expect("a tag");
+    assert_eq!(client.request("GET", "/ui/", &[("If-None-Match", etag)], b"").status, 304);
     assert_eq!(client.request("GET", "/ui/nothing.js", &[], b"").status, 404);
     assert_eq!(client.request("POST", "/ui/", &[], b"").status, 405);
     let node = Node::start("console-enabled = false");
@@ -34,31 +34,36 @@ fn browsers_get_the_page_and_everybody_else_what_was_there_before() {
 }
 
 #[test]
-fn who_asks_is_told_what_he_may_and_others_queries_are_for_administrators() {
+fn console_api_reports_and_enforces_privileges() {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
-    assert_eq!(told(&client, &[], "/ui/api/me")["wantsAdmin"], true);
+    assert_eq!(get_json(&client, &[], "/ui/api/me")["wantsAdmin"], true);
     assert_eq!(client.request("GET", "/ui/api/health", &[], b"").status, 403);
-    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     let root = [("Authorization", "Token root:x")];
     let user = [("Authorization", "Token eva:y")];
-    ask(&client, &root, "", "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT READ ON db TO eva");
+    query(
+        &client,
+        &root,
+        "",
+        "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT READ ON db TO eva",
+    );
     assert_eq!(client.request("GET", "/ui/api/me", &[], b"").status, 401);
-    let me = told(&client, &user, "/ui/api/me");
+    let me = get_json(&client, &user, "/ui/api/me");
     assert_eq!(
         (&me["user"], &me["admin"], &me["databases"]["db"]),
         (&"eva".into(), &false.into(), &"READ".into())
     );
-    assert_eq!(told(&client, &root, "/ui/api/me")["admin"], true);
-    assert_eq!(told(&client, &user, "/ui/api/health")[0]["state"], "up");
+    assert_eq!(get_json(&client, &root, "/ui/api/me")["admin"], true);
+    assert_eq!(get_json(&client, &user, "/ui/api/health")[0]["state"], "up");
     for path in ["/ui/api/warnings", "/ui/api/statements", "/ui/api/queries"] {
         assert_eq!(client.request("GET", path, &user, b"").status, 403, "{path}");
-        assert!(told(&client, &root, path)[0]["told"].is_array(), "{path}");
+        assert!(get_json(&client, &root, path)[0]["told"].is_array(), "{path}");
     }
 }
 
 #[test]
-fn what_the_server_does_is_remembered_and_told() {
+fn console_api_reports_statements_health_and_warnings() {
     let node = Node::start("[coordinator]\nlog-queries-after = \"1ns\"");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -66,26 +71,26 @@ fn what_the_server_does_is_remembered_and_told() {
     for host in ["a", "b", "c"] {
         client.query("db", &format!("SELECT v FROM m WHERE host = '{host}'"));
     }
-    let statements = told(&client, &[], "/ui/api/statements");
+    let statements = get_json(&client, &[], "/ui/api/statements");
     let statements = statements[0]["told"].as_array().expect("a list");
     let found = statements
         .iter()
-        .find(|one| one["text"] == "SELECT v FROM m WHERE host = ?")
+        .find(|entry| entry["text"] == "SELECT v FROM m WHERE host = ?")
         .expect("the statement is listed");
     assert_eq!((&found["calls"], &found["errors"], &found["database"]), (&3.into(), &0.into(), &"db".into()));
 
     let mut health = serde_json::Value::Null;
     wait_until("there is a sample", || {
-        health = told(&client, &[], "/ui/api/health")[0]["told"].take();
+        health = get_json(&client, &[], "/ui/api/health")[0]["told"].take();
         health["samples"].as_array().is_some_and(|samples| !samples.is_empty())
     });
     let columns = health["columns"].as_array().expect("names");
-    let at = |name: &str| columns.iter().position(|column| column == name).expect("a column");
-    assert_eq!(health["sample"][1][at("tidemark_store_points_total")], 2);
-    assert!(health["sample"][1][at("disk_free_bytes")].as_u64() > Some(0));
+    let column_index = |name: &str| columns.iter().position(|column| column == name).expect("a column");
+    assert_eq!(health["sample"][1][column_index("tidemark_store_points_total")], 2);
+    assert!(health["sample"][1][column_index("disk_free_bytes")].as_u64() > Some(0));
     assert_eq!(health["now"]["tidemark_store_points_total"], 2);
 
-    let warnings = told(&client, &[], "/ui/api/warnings");
+    let warnings = get_json(&client, &[], "/ui/api/warnings");
     let slow =
         |warning: &&serde_json::Value| warning["fields"]["query"] == "SELECT v FROM m WHERE host = 'c'";
     let warning = warnings[0]["told"].as_array().and_then(|all| all.iter().find(slow)).expect("a slow query");
@@ -101,7 +106,7 @@ fn parsing_needs_a_user_and_executes_nothing() {
         client.request("POST", "/ui/api/parse", &headers, format!("q={}", encode(text)).as_bytes())
     };
     assert_eq!(parse("", "SHOW DATABASES").status, 403);
-    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     assert_eq!(parse("", "SHOW DATABASES").status, 401);
     // The padding takes the text past the size that is parsed on the core.
     for padding in [0, 40_000] {
@@ -119,13 +124,18 @@ fn top_statements_have_examples_without_passwords() {
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH NAME week; CREATE USER eva WITH PASSWORD 'hunter2'");
     // The retention policy does not exist, so the subscription is counted but never contacts its destination.
-    ask(&client, &[], "", "CREATE SUBSCRIPTION s ON db.none DESTINATIONS ALL 'http://u:hunter2@127.0.0.1:1'");
-    ask(&client, &[], "db=db&rp=week", "SELECT v FROM m WHERE host = 'a'");
-    let statements = told(&client, &[], "/ui/api/statements")[0]["told"].take();
+    query(
+        &client,
+        &[],
+        "",
+        "CREATE SUBSCRIPTION s ON db.none DESTINATIONS ALL 'http://u:hunter2@127.0.0.1:1'",
+    );
+    query(&client, &[], "db=db&rp=week", "SELECT v FROM m WHERE host = 'a'");
+    let statements = get_json(&client, &[], "/ui/api/statements")[0]["told"].take();
     assert!(!statements.to_string().contains("hunter2"), "{statements}");
     let example = serde_json::json!({ "q": "SELECT v FROM m WHERE host = 'a'", "rp": "week" });
     assert!(
-        statements.as_array().expect("a list").iter().any(|one| one["example"] == example),
+        statements.as_array().expect("a list").iter().any(|entry| entry["example"] == example),
         "{statements}"
     );
 }
@@ -136,7 +146,7 @@ fn explain_uses_the_retention_policy_of_the_request() {
     let client = node.client();
     client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY week ON db DURATION 1w REPLICATION 1");
     assert_eq!(client.write("db=db&rp=week", "m v=1").status, 204);
-    let plan = |parameters, text| ask(&client, &[], parameters, text).body;
+    let plan = |parameters, text| query(&client, &[], parameters, text).body;
     assert_eq!(
         plan("db=db&rp=week", "EXPLAIN SELECT v FROM m"),
         plan("db=db", "EXPLAIN SELECT v FROM week.m")
@@ -144,53 +154,53 @@ fn explain_uses_the_retention_policy_of_the_request() {
 }
 
 #[test]
-fn a_request_that_only_reads_changes_nothing() {
+fn read_only_requests_cannot_modify_data() {
     let node = Node::start("");
     let client = node.client();
-    let refused = ask(&client, &[], "readonly=true", "SHOW DATABASES; CREATE DATABASE db");
+    let rejected = query(&client, &[], "readonly=true", "SHOW DATABASES; CREATE DATABASE db");
     let text = r#"{"error":"statement not allowed with readonly=true: CREATE DATABASE db"}"#;
-    assert_eq!((refused.status, refused.body.trim_end()), (403, text));
-    assert_eq!(ask(&client, &[], "readonly=true", "SHOW DATABASES").status, 200);
+    assert_eq!((rejected.status, rejected.body.trim_end()), (403, text));
+    assert_eq!(query(&client, &[], "readonly=true", "SHOW DATABASES").status, 200);
     assert_eq!(client.query("", "SHOW DATABASES").matches("db").count(), 0);
     let node = Node::start("console-read-only = true");
     let (client, console) = (node.client(), [("X-Tidemark-Console", "1")]);
-    assert_eq!(ask(&client, &console, "", "CREATE DATABASE db").status, 403);
-    assert_eq!(ask(&client, &[], "", "CREATE DATABASE db").status, 200);
+    assert_eq!(query(&client, &console, "", "CREATE DATABASE db").status, 403);
+    assert_eq!(query(&client, &[], "", "CREATE DATABASE db").status, 200);
     assert_eq!(client.request("POST", "/write?db=db", &console, b"m v=1").status, 403);
     assert_eq!(client.request("POST", "/write?db=db", &[], b"m v=1").status, 204);
 }
 
 #[test]
-fn a_page_of_another_website_asks_and_changes_nothing() {
-    let other = [("Sec-Fetch-Site", "cross-site"), ("Origin", "https://evil.example")];
+fn cross_site_requests_can_read_but_not_modify() {
+    let cross_site = [("Sec-Fetch-Site", "cross-site"), ("Origin", "https://evil.example")];
     let node = Node::start("");
     let client = node.client();
-    assert_eq!(ask(&client, &other, "", "CREATE DATABASE db").status, 403);
-    assert_eq!(ask(&client, &[("Origin", "http://evil.example")], "", "CREATE DATABASE db").status, 403);
-    assert_eq!(ask(&client, &other, "", "SHOW DATABASES").status, 200);
-    assert_eq!(ask(&client, &[("Sec-Fetch-Site", "same-origin")], "", "DROP DATABASE db").status, 200);
+    assert_eq!(query(&client, &cross_site, "", "CREATE DATABASE db").status, 403);
+    assert_eq!(query(&client, &[("Origin", "http://evil.example")], "", "CREATE DATABASE db").status, 403);
+    assert_eq!(query(&client, &cross_site, "", "SHOW DATABASES").status, 200);
+    assert_eq!(query(&client, &[("Sec-Fetch-Site", "same-origin")], "", "DROP DATABASE db").status, 200);
     let node = Node::start("cross-site-changes = true");
-    assert_eq!(ask(&node.client(), &other, "", "CREATE DATABASE db").status, 200);
+    assert_eq!(query(&node.client(), &cross_site, "", "CREATE DATABASE db").status, 200);
 }
 
 #[test]
-fn what_a_proxy_passes_on_is_not_of_this_machine() {
+fn proxied_requests_are_not_treated_as_local() {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
     assert_eq!(client.request("GET", "/debug/vars", &[], b"").status, 200);
-    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     for header in [("X-Forwarded-For", "203.0.113.7"), ("Forwarded", "for=203.0.113.7")] {
         assert_eq!(client.request("GET", "/debug/vars", &[header], b"").status, 401, "{header:?}");
     }
 }
 
 #[test]
-fn any_node_tells_of_all() {
+fn any_node_reports_health_of_all_nodes() {
     let first = Node::start_member("");
     let member = first.bind_address.clone();
     let second = Node::start_member(&member);
     let states = || {
-        let nodes = told(&second.client(), &[], "/ui/api/health");
+        let nodes = get_json(&second.client(), &[], "/ui/api/health");
         let nodes = nodes.as_array().expect("a list").clone();
         nodes.iter().map(|node| (node["state"].clone(), node["told"]["cores"].clone())).collect::<Vec<_>>()
     };
@@ -198,6 +208,6 @@ fn any_node_tells_of_all() {
         states() == [("up".into(), 1.into()), ("up".into(), 1.into())]
     });
     drop(first);
-    let silent = ("silent".into(), serde_json::Value::Null);
-    wait_until("the stopped node is reported as unreachable", || states().contains(&silent));
+    let unreachable = ("silent".into(), serde_json::Value::Null);
+    wait_until("the stopped node is reported as unreachable", || states().contains(&unreachable));
 }

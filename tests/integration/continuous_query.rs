@@ -11,7 +11,7 @@ fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64
 }
 
-fn process(client: &Client, name: &str, time: i64) {
+fn run_query_at(client: &Client, name: &str, time: i64) {
     let path = format!("/data/process_continuous_queries?db=db&name={name}&time={time}");
     let reply = client.request("POST", &path, &[], b"");
     assert_eq!(reply.status, 204, "{}", reply.body);
@@ -19,8 +19,8 @@ fn process(client: &Client, name: &str, time: i64) {
 
 /// Returns the rows of a measurement as (window start in minutes, value).
 fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
-    let answer = client.query("db", &format!("SELECT * FROM {measurement}"));
-    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+    let response = client.query("db", &format!("SELECT * FROM {measurement}"));
+    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     rows.iter()
         .map(|row| (row[0].as_i64().expect("a time") / MINUTE, row[1].as_f64().expect("a number")))
@@ -28,7 +28,7 @@ fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
 }
 
 #[test]
-fn a_run_at_a_given_time_computes_its_window_and_late_points_come_with_the_next() {
+fn manual_run_computes_its_window_and_late_points() {
     // The long interval keeps scheduled runs from interfering with the manual ones.
     let node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
     let client = node.client();
@@ -38,12 +38,12 @@ fn a_run_at_a_given_time_computes_its_window_and_late_points_come_with_the_next(
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO n FROM m GROUP BY time(1m) END",
     );
     client.write("db=db", &format!("m v=1 {}\nm v=3 {}\n", 10 * MINUTE, 10 * MINUTE + 1));
-    process(&client, "cq", 11 * MINUTE);
+    run_query_at(&client, "cq", 11 * MINUTE);
     assert_eq!(windows(&client, "n"), [(10, 2.0)]);
     // Write late points to one window that was already computed and to one that never was.
     client.write("db=db", &format!("m v=8 {}\nm v=7 {}\n", 10 * MINUTE + 2, 4 * MINUTE));
     client.write("db=db", &format!("m v=5 {}\n", 11 * MINUTE));
-    process(&client, "cq", 12 * MINUTE);
+    run_query_at(&client, "cq", 12 * MINUTE);
     assert_eq!(windows(&client, "n"), [(4, 7.0), (10, 4.0), (11, 5.0)]);
     let stats = client.query("", "SHOW STATS FOR 'cq'");
     assert!(stats.contains(r#""columns":["pointsWritten","queryFail","queryOk"]"#), "{stats}");
@@ -52,7 +52,7 @@ fn a_run_at_a_given_time_computes_its_window_and_late_points_come_with_the_next(
 }
 
 #[test]
-fn what_fails_is_counted_and_shown_and_made_up_for() {
+fn failed_run_is_reported_and_retried() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db; CREATE DATABASE target");
@@ -64,19 +64,19 @@ fn what_fails_is_counted_and_shown_and_made_up_for() {
     client.query_until("", "SHOW DIAGNOSTICS FOR 'continuous_queries'", "\"cq\"");
     client.query("", "DROP DATABASE target");
     client.write("db=db", &format!("m v=1 {}\n", 10 * MINUTE));
-    process(&client, "cq", 11 * MINUTE);
-    let shown = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
-    assert!(shown.contains("database not found: target"), "{shown}");
+    run_query_at(&client, "cq", 11 * MINUTE);
+    let diagnostics = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
+    assert!(diagnostics.contains("database not found: target"), "{diagnostics}");
     assert!(client.query("", "SHOW STATS FOR 'cq'").contains("[0,1,"), "one run failed");
     client.query("", "CREATE DATABASE target");
-    process(&client, "cq", 12 * MINUTE);
+    run_query_at(&client, "cq", 12 * MINUTE);
     assert!(client.query("target", "SELECT * FROM n").contains("[600000000000,1]"));
     assert!(!client.query("", "SHOW DIAGNOSTICS").contains("database not found"));
 }
 
 /// The window usually ends before the service first sees the query.
 #[test]
-fn the_window_a_query_was_created_in_is_computed() {
+fn window_containing_the_creation_time_is_computed() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1s\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -93,7 +93,7 @@ fn the_window_a_query_was_created_in_is_computed() {
 /// Uses one-second windows to check late points before and after a restart, and the windows missed during the
 /// downtime.
 #[test]
-fn after_a_kill_it_goes_on_where_it_was() {
+fn continuous_query_resumes_after_a_kill() {
     let mut node = Node::start("[continuous_queries]\nrun-interval = \"100ms\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -117,21 +117,21 @@ fn after_a_kill_it_goes_on_where_it_was() {
     wait_until("the late window is known", || {
         let computed =
             client.query("db", &format!("SELECT sum FROM n WHERE time < {}", started - 50 * SECOND));
-        computed.contains(",5]") || ranges_due_again(&client) > 0
+        computed.contains(",5]") || pending_ranges(&client) > 0
     });
     node.kill();
     std::thread::sleep(Duration::from_millis(1500));
-    let down = now() - SECOND;
-    node.start_again();
+    let during_outage = now() - SECOND;
+    node.restart();
     let client = node.client();
     // The cores cannot detect late points before the first run, so keep writing to these windows until they
     // are recomputed.
     wait_until("every point is in its window", || {
-        write(&client, down);
-        let all = write(&client, started - 50 * SECOND);
-        let wanted = format!("[0,{all}]");
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(3) {
+        write(&client, during_outage);
+        let total = write(&client, started - 50 * SECOND);
+        let wanted = format!("[0,{total}]");
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_secs(3) {
             if client.query("db", "SELECT sum(sum) FROM n").contains(&wanted) {
                 return true;
             }
@@ -142,23 +142,23 @@ fn after_a_kill_it_goes_on_where_it_was() {
 }
 
 /// Returns the number of time ranges that would be recomputed after a restart.
-fn ranges_due_again(client: &Client) -> u64 {
-    let answer = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
-    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+fn pending_ranges(client: &Client) -> u64 {
+    let response = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
     json["results"][0]["series"][0]["values"][0][3].as_u64().unwrap_or(0)
 }
 
 #[test]
-fn after_a_restart_they_run_though_nothing_changes_the_catalogue() {
-    let seldom = "[monitor]\nstore-enabled = false\n[continuous_queries]\nrun-interval = \"100ms\"\n";
-    let mut node = Node::start(seldom);
+fn queries_run_after_restart_without_a_metadata_change() {
+    let configuration = "[monitor]\nstore-enabled = false\n[continuous_queries]\nrun-interval = \"100ms\"\n";
+    let mut node = Node::start(configuration);
     node.client().query("", "CREATE DATABASE db");
     let query = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT count(v) INTO n FROM m GROUP BY time(1s) END";
     node.client().query("", query);
     // Create the shard group.
     node.client().write("db=db", "m v=1");
     node.stop();
-    node.start_again();
+    node.restart();
     let client = node.client();
     wait_until("a window is computed", || {
         client.write("db=db", "m v=1");
@@ -167,7 +167,7 @@ fn after_a_restart_they_run_though_nothing_changes_the_catalogue() {
 }
 
 #[test]
-fn late_points_are_recomputed_whichever_node_receives_them() {
+fn late_points_on_any_node_trigger_recomputation() {
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"100ms\"\n";
     let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {});
     let leader = start("");
@@ -188,7 +188,7 @@ fn late_points_are_recomputed_whichever_node_receives_them() {
 }
 
 /// A configuration in which only the first run is automatic.
-const ON_REQUEST: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
+const MANUAL_RUNS: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
 
 /// Creates a query that sums `m` into `n`, and waits for its first run.
 fn create_sum(client: &Client, dimensions: &str) {
@@ -200,8 +200,8 @@ fn create_sum(client: &Client, dimensions: &str) {
 }
 
 #[test]
-fn a_returning_node_does_not_cause_windows_without_late_points_to_be_recomputed() {
-    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, ON_REQUEST, |_| {});
+fn node_restart_does_not_recompute_unchanged_windows() {
+    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, MANUAL_RUNS, |_| {});
     let leader = start("");
     let mut follower = start(&leader.bind_address);
     let client = leader.client();
@@ -212,58 +212,58 @@ fn a_returning_node_does_not_cause_windows_without_late_points_to_be_recomputed(
     let write_late = |follower: &Node, minute: i64, run: i64| {
         wait_until("the follower's late point is computed", || {
             follower.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
-            process(&client, "cq", run * MINUTE);
+            run_query_at(&client, "cq", run * MINUTE);
             windows(&client, "n").contains(&(minute, 7.0))
         });
     };
     write_late(&follower, 5, 10);
 
     follower.stop();
-    process(&client, "cq", 21 * MINUTE);
+    run_query_at(&client, "cq", 21 * MINUTE);
     client.query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE));
-    follower.start_again();
+    follower.restart();
     write_late(&follower, 6, 30);
     assert_eq!(windows(&client, "m"), [(5, 7.0), (6, 7.0), (20, 2.0)]);
     assert_eq!(windows(&client, "n"), [(5, 7.0), (6, 7.0), (20, 3.0)]);
 }
 
 #[test]
-fn a_late_point_does_not_cause_a_partly_expired_window_to_be_recomputed() {
-    let node = Node::start(ON_REQUEST);
+fn late_point_does_not_recompute_a_partly_expired_window() {
+    let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH DURATION 1h");
     create_sum(&client, "time(1m)");
     let first = now() / MINUTE + 5;
-    process(&client, "cq", (first + 50) * MINUTE);
+    run_query_at(&client, "cq", (first + 50) * MINUTE);
     // The stored result of the first window includes points that have expired.
     let points = format!("n sum=99 {0}\nm v=1 {0}\nm v=2 {1}", first * MINUTE, (first + 1) * MINUTE);
     assert_eq!(client.write("db=db", &points).status, 204);
-    process(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);
+    run_query_at(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);
     assert_eq!(windows(&client, "n"), [(first, 99.0), (first + 1, 2.0)]);
 }
 
 #[test]
-fn a_window_longer_than_the_retention_period_is_computed_once() {
-    let node = Node::start(ON_REQUEST);
+fn window_longer_than_retention_is_computed_once() {
+    let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH DURATION 1h");
     create_sum(&client, "time(2h)");
     let first = (now() / MINUTE / 120 + 2) * 120;
     assert_eq!(client.write("db=db", &format!("m v=1 {}", first * MINUTE)).status, 204);
-    process(&client, "cq", (first + 120) * MINUTE);
+    run_query_at(&client, "cq", (first + 120) * MINUTE);
     assert_eq!(windows(&client, "n"), [(first, 1.0)]);
 }
 
 #[test]
-fn a_late_point_does_not_cause_the_next_window_with_an_offset_to_be_recomputed() {
-    let node = Node::start(ON_REQUEST);
+fn late_point_does_not_recompute_the_next_offset_window() {
+    let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     create_sum(&client, "time(10m, 3m)");
     client.write("db=db", &format!("m v=1 {}\nm v=2 {}", 24 * MINUTE, 25 * MINUTE));
-    process(&client, "cq", 33 * MINUTE);
+    run_query_at(&client, "cq", 33 * MINUTE);
     client.query("db", &format!("DELETE FROM m WHERE time = {}", 24 * MINUTE));
     client.write("db=db", &format!("m v=7 {}", 21 * MINUTE));
-    process(&client, "cq", 53 * MINUTE);
+    run_query_at(&client, "cq", 53 * MINUTE);
     assert_eq!(windows(&client, "n"), [(13, 7.0), (23, 3.0)]);
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::foreign_files::{ONE_CORE, node_with_point};
 use crate::support::Node;
 
-fn copy_of(node: &Node) -> tempfile::TempDir {
+fn copy_data_dir(node: &Node) -> tempfile::TempDir {
     let copy = tempfile::tempdir().expect("a directory");
     let status = Command::new("cp").arg("-a").arg(node.data().join(".")).arg(copy.path()).status();
     assert!(status.expect("cp runs").success());
@@ -15,51 +15,51 @@ fn copy_of(node: &Node) -> tempfile::TempDir {
 
 /// Starts a server with the data under `data` and the WAL under `wal`, expects startup to fail, and returns
 /// the log.
-fn refusal(data: &Path, wal: &Path) -> String {
+fn startup_error(data: &Path, wal: &Path) -> String {
     let variables = [
         ("TIDEMARK_META_DIR", data.join("meta")),
         ("TIDEMARK_DATA_DIR", data.join("data")),
         ("TIDEMARK_DATA_WAL_DIR", wal.join("wal")),
     ];
-    Node::refusal_prepared(ONE_CORE, move |command| _ = command.envs(variables.clone()))
+    Node::startup_error_prepared(ONE_CORE, move |command| _ = command.envs(variables.clone()))
 }
 
 #[test]
-fn a_copy_with_its_own_wal_starts_beside_the_original() {
+fn copy_with_its_own_wal_runs_alongside_the_original() {
     let mut original = node_with_point();
     original.kill();
-    let directory = copy_of(&original);
-    original.start_again();
+    let directory = copy_data_dir(&original);
+    original.restart();
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     let copy = Node::start_in(directory.path(), ONE_CORE);
     original.kill();
-    original.start_again();
+    original.restart();
     assert!(copy.client().query("d", "SELECT v FROM m").contains("[[1,1]]"));
     assert!(original.client().query("d", "SELECT v FROM m").contains("[[1,1],[2,2]]"));
 }
 
 #[test]
-fn a_server_refuses_an_outdated_wal_and_that_of_its_original() {
+fn startup_rejects_stale_or_foreign_wal() {
     let mut original = node_with_point();
     original.kill();
-    let copy = copy_of(&original);
-    let log = refusal(copy.path(), original.data());
+    let copy = copy_data_dir(&original);
+    let log = startup_error(copy.path(), original.data());
     assert!(log.contains("belongs to the data directory"), "{log}");
-    original.start_again();
+    original.restart();
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
-    let log = refusal(original.data(), copy.path());
+    let log = startup_error(original.data(), copy.path());
     assert!(log.contains("the existing WAL is in"), "{log}");
 }
 
 #[test]
-fn a_server_refuses_a_wal_that_was_copied_before_its_last_writes() {
+fn startup_rejects_wal_copied_before_last_writes() {
     let mut original = node_with_point();
     original.signal(libc::SIGSTOP);
-    let copy = copy_of(&original);
+    let copy = copy_data_dir(&original);
     original.signal(libc::SIGCONT);
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
-    let log = refusal(original.data(), copy.path());
+    let log = startup_error(original.data(), copy.path());
     assert!(log.contains("the existing WAL is in"), "{log}");
 }

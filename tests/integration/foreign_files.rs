@@ -45,7 +45,7 @@ fn put(path: PathBuf) -> PathBuf {
 }
 
 #[track_caller]
-fn assert_kept(path: &Path) {
+fn assert_unchanged(path: &Path) {
     assert_eq!(fs::read_to_string(path).ok().as_deref(), Some("keep"), "{}", path.display());
 }
 
@@ -61,67 +61,67 @@ pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-fn move_in(node: &Node, work: &Path, source: &Path) -> Output {
+fn run_import(node: &Node, work: &Path, source: &Path) -> Output {
     tidemarkd(node, &["move-in", "-host", &node.client().address, "-work", text(work), text(source)])
 }
 
 #[test]
-fn move_in_refuses_a_foreign_work_directory() {
+fn import_rejects_a_foreign_work_directory() {
     let node = Node::start(ONE_CORE);
     let disk = node.data().join("disk");
     weeks(&disk.join("influxdb"), 1);
     put(disk.join("notes.txt"));
     put(disk.join("lock"));
     let before = tree(&disk);
-    assert!(failure(&move_in(&node, &disk, &disk.join("influxdb"))).contains("new or empty directory"));
+    assert!(failure(&run_import(&node, &disk, &disk.join("influxdb"))).contains("new or empty directory"));
     assert_eq!(tree(&disk), before);
 }
 
 #[test]
-fn move_in_removes_only_a_work_directory_that_it_created() {
+fn import_removes_only_a_work_directory_that_it_created() {
     let node = Node::start(ONE_CORE);
     let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data().join(name));
     weeks(&source, 1);
-    printed(&move_in(&node, &new, &source));
+    printed(&run_import(&node, &new, &source));
     assert!(!new.exists(), "{:?}", tree(&new).keys());
     fs::create_dir(&empty).expect("created");
-    printed(&move_in(&node, &empty, &source));
+    printed(&run_import(&node, &empty, &source));
     assert_eq!(fs::read_dir(&empty).expect("it still exists").count(), 0);
 }
 
 #[test]
-fn move_in_resumes_an_unmarked_work_directory_and_keeps_other_files() {
+fn import_resumes_unmarked_work_directory_and_keeps_other_files() {
     let node = Node::start(ONE_CORE);
     let [source, work] = ["source", "work"].map(|name| node.data().join(name));
     weeks(&source, 2);
     // A value of the wrong type makes the import fail, which leaves the work directory behind.
     node.client().query("", "CREATE DATABASE d");
     assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    let mut kept = vec![put(node.data().join("work-left-out.txt"))];
-    failure(&move_in(&node, &work, &source));
+    let mut user_files = vec![put(node.data().join("work-left-out.txt"))];
+    failure(&run_import(&node, &work, &source));
     let _ = fs::remove_file(work.join(".tidemark-work"));
-    kept.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
-    let output = String::from_utf8(move_in(&node, &work, &source).stdout).expect("valid UTF-8");
+    user_files.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
+    let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("valid UTF-8");
     assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
     weeks(&node.data().join("nothing"), 0);
-    printed(&move_in(&node, &work, &node.data().join("nothing")));
-    kept.iter().for_each(|path| assert_kept(path));
+    printed(&run_import(&node, &work, &node.data().join("nothing")));
+    user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
-fn move_in_keeps_other_files_among_unpacked_archives() {
+fn import_keeps_other_files_among_unpacked_archives() {
     let node = Node::start(ONE_CORE);
     let [source, work] = ["source", "work"].map(|name| node.data().join(name));
     weeks(&source, 1);
     // A value of the wrong type makes the import fail, which leaves the work directory behind.
     node.client().query("", "CREATE DATABASE d");
     assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    failure(&move_in(&node, &work, &source));
+    failure(&run_import(&node, &work, &source));
     let record = tree(&work).into_keys().find(|path| text(path).ends_with(".record")).expect("a record");
     fs::remove_file(&record).expect("removed");
-    let kept = put(record.with_extension("unpacked").join("0/notes.txt"));
-    failure(&move_in(&node, &work, &source));
-    assert_kept(&kept);
+    let user_files = put(record.with_extension("unpacked").join("0/notes.txt"));
+    failure(&run_import(&node, &work, &source));
+    assert_unchanged(&user_files);
 }
 
 fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
@@ -129,7 +129,7 @@ fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
 }
 
 #[test]
-fn backup_refuses_a_foreign_directory() {
+fn backup_rejects_a_foreign_directory() {
     let node = node_with_point();
     for (at, name) in ["data/photos/2024/a.jpg", "data/2024/10/a.jpg", "catalogue"].into_iter().enumerate() {
         let directory = node.data().join(at.to_string());
@@ -151,11 +151,12 @@ fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
 
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
-    let kept = [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")].map(put);
+    let user_files =
+        [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")].map(put);
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
     node.client().query("", "DROP DATABASE d");
     printed(&backup(&node, &[], &directory));
-    kept.iter().for_each(|path| assert_kept(path));
+    user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
@@ -166,14 +167,14 @@ fn backup_does_not_follow_symbolic_links() {
     let outside = put(node.data().join("outside/1/000000001.tsm"));
     symlink(node.data().join("outside"), directory.join("data/999")).expect("linked");
     assert!(failure(&backup(&node, &[], &directory)).contains("symbolic link"));
-    assert_kept(&outside);
+    assert_unchanged(&outside);
 }
 
 #[test]
 fn backup_follows_a_linked_data_directory() {
     let node = node_with_point();
     let [directory, disk] = ["backup", "disk"].map(|name| node.data().join(name));
-    let kept = put(disk.join("lost+found/1"));
+    let user_files = put(disk.join("lost+found/1"));
     fs::create_dir(&directory).expect("created");
     symlink(&disk, directory.join("data")).expect("linked");
     printed(&backup(&node, &[], &directory));
@@ -194,17 +195,17 @@ fn backup_follows_a_linked_data_directory() {
         symlink(other, directory.join("data")).expect("linked");
         assert!(failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
     }
-    assert_kept(&kept);
+    assert_unchanged(&user_files);
 }
 
 #[test]
 fn backup_accepts_a_directory_with_unrelated_files() {
     let node = node_with_point();
     let directory = node.data().join("backup");
-    let kept = ["backup.log", "lock", "photos/a.jpg"].map(|name| put(directory.join(name)));
+    let user_files = ["backup.log", "lock", "photos/a.jpg"].map(|name| put(directory.join(name)));
     printed(&backup(&node, &[], &directory));
     printed(&backup(&node, &[], &directory));
-    kept.iter().for_each(|path| assert_kept(path));
+    user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
@@ -214,14 +215,19 @@ fn portable_backup_only_adds_files() {
     let now = chrono::Utc::now();
     let times = (0..60).map(|seconds| now + chrono::TimeDelta::seconds(seconds));
     let names = times.map(|time| time.format("%Y%m%dT%H%M%SZ.meta").to_string());
-    let kept: Vec<_> = names.chain(["copy/a.txt".to_owned()]).map(|name| put(directory.join(name))).collect();
+    let user_files: Vec<_> =
+        names.chain(["copy/a.txt".to_owned()]).map(|name| put(directory.join(name))).collect();
     printed(&backup(&node, &["-portable"], &directory));
-    kept.iter().for_each(|path| assert_kept(path));
-    assert_eq!(tree(&directory).len(), kept.len() + 3, "a manifest, the metadata and one shard are added");
+    user_files.iter().for_each(|path| assert_unchanged(path));
+    assert_eq!(
+        tree(&directory).len(),
+        user_files.len() + 3,
+        "a manifest, the metadata and one shard are added"
+    );
 }
 
 #[test]
-fn move_out_does_not_write_outside_its_directory() {
+fn export_influxdb_does_not_write_outside_its_directory() {
     let node = node_with_point();
     let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
@@ -238,9 +244,9 @@ fn a_pid_file_does_not_replace_another_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = put(directory.path().join("tidemark.conf"));
     let path = file.clone();
-    let log = Node::refusal_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
+    let log = Node::startup_error_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
     assert!(log.contains("is not a pid file"), "{log}");
-    assert_kept(&file);
+    assert_unchanged(&file);
 }
 
 #[test]
@@ -249,7 +255,7 @@ fn a_unix_socket_is_replaced_only_if_it_is_stale() {
     let path = directory.path().join("socket");
     let configuration = format!("unix-socket-enabled = true\nbind-socket = {path:?}\n{ONE_CORE}");
     let listener = UnixListener::bind(&path).expect("bound");
-    assert!(Node::refusal(&configuration).contains("in use by another process"));
+    assert!(Node::startup_error(&configuration).contains("in use by another process"));
     UnixStream::connect(&path).expect("the listener still has its path");
     drop(listener);
     let _node = Node::start(&configuration);
@@ -262,7 +268,8 @@ fn a_server_does_not_start_on_a_backup() {
     let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
     let (before, path) = (tree(&directory), directory.clone());
-    let log = Node::refusal_prepared(ONE_CORE, move |command| _ = command.env("TIDEMARK_DATA_DIR", &path));
+    let log =
+        Node::startup_error_prepared(ONE_CORE, move |command| _ = command.env("TIDEMARK_DATA_DIR", &path));
     assert!(log.contains("tidemarkd restore"), "{log}");
     assert_eq!(tree(&directory), before);
 }
@@ -276,7 +283,7 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
     symlink(&directory, &link).expect("linked");
     let check = |key: &'static str, path: PathBuf| {
         let (before, root) = (tree(&directory), node.data().to_owned());
-        let log = Node::refusal_prepared(ONE_CORE, move |command| {
+        let log = Node::startup_error_prepared(ONE_CORE, move |command| {
             command.env("TIDEMARK_META_DIR", root.join("meta")).env("TIDEMARK_DATA_DIR", root.join("data"));
             command.env("TIDEMARK_DATA_WAL_DIR", root.join("wal")).env(key, &path);
         });
@@ -299,7 +306,7 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     fs::copy(directory.join("catalogue"), node.data().join("data/catalogue")).expect("copied");
     assert!(failure(&backup(&node, &[], &node.data().join("data"))).contains("data directory of a server"));
     node.stop();
-    node.start_again();
+    node.restart();
 }
 
 #[test]
@@ -308,10 +315,10 @@ fn removing_a_hint_journal_keeps_other_files() {
     node.stop();
     // The node has no core with this number, so the journal is merged into another and removed.
     let file = put(node.data().join("data/hints/gaps/2024/a.jpg"));
-    node.start_again();
+    node.restart();
     wait_until("the journal is merged", || node.data().join("data/hints/gaps/0").exists());
     node.stop();
-    assert_kept(&file);
+    assert_unchanged(&file);
 }
 
 #[test]
@@ -333,7 +340,7 @@ fn output_files_replace_only_earlier_output() {
     for (at, command) in commands.into_iter().enumerate() {
         let path = put(node.data().join(at.to_string()));
         assert!(command(text(&path)).contains("is not earlier output"), "command {at}");
-        assert_kept(&path);
+        assert_unchanged(&path);
         fs::remove_file(&path).expect("removed");
         let first = (command(text(&path)), fs::read(&path).expect("written"));
         assert_eq!((command(text(&path)), fs::read(&path).expect("written")), first, "command {at}");
@@ -350,9 +357,9 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     assert_eq!(import(&node, &path, &["-rejects", text(&path)]).status, 1);
     assert_eq!(fs::read(&path).expect("readable"), content);
     // The last line stops the import, which then saves its position.
-    let kept = ["rejects.resume", "rejects.resume.new"].map(|name| put(node.data().join(name)));
+    let user_files = ["rejects.resume", "rejects.resume.new"].map(|name| put(node.data().join(name)));
     assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
-    kept.iter().for_each(|path| assert_kept(path));
+    user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
@@ -450,7 +457,7 @@ fn an_export_writes_through_links_pipes_and_descriptors() {
 }
 
 #[test]
-fn an_export_of_damaged_data_keeps_the_previous_one() {
+fn an_export_of_corrupt_data_keeps_the_previous_one() {
     let node = node_with_point();
     let (directory, [_, export]) = (node.data().join("exports"), export_commands(&node));
     printed(&run_script(&directory, &format!("{export} export")));

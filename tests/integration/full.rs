@@ -5,11 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::volume::Loss;
+use crate::support::volume::LossMode;
 use crate::support::{Client, Node, Reply, Volume};
 
 /// Maximum time for a node to notice that space was freed.
-const SEEN_MAX: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn batch(number: u64) -> String {
     (0..5_000u64)
@@ -32,27 +32,31 @@ fn write(client: &Client, number: u64) -> Reply {
 
 #[test]
 #[ignore = "needs root: scripts/test-long full"]
-fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
-    let volume = Volume::with_bytes(Loss::Shutdown, 160 << 20);
+fn full_disk_rejects_writes_until_space_is_freed() {
+    let volume = Volume::with_bytes(LossMode::Shutdown, 160 << 20);
     let node = Node::start_in(&volume.path(), "[engine]\ncores = 2\nmemory = \"300m\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let ballast = volume.path().join("ballast");
     std::fs::write(&ballast, vec![1; 40 << 20]).expect("the ballast file fits");
 
-    let mut taken = 0;
-    let refused = loop {
-        let reply = write(&client, taken);
+    let mut accepted = 0;
+    let rejected = loop {
+        let reply = write(&client, accepted);
         match reply.status {
-            204 => taken += 1,
+            204 => accepted += 1,
             _ => break reply,
         }
-        assert!(taken < 2_000, "the disk never filled up");
+        assert!(accepted < 2_000, "the disk never filled up");
     };
-    assert_eq!(refused.status, 503, "{}", refused.body);
-    assert!(refused.body.contains("disk full: ") && refused.body.contains(" bytes free"), "{}", refused.body);
-    assert!(refused.header("retry-after").is_some());
-    assert!(taken > 0);
+    assert_eq!(rejected.status, 503, "{}", rejected.body);
+    assert!(
+        rejected.body.contains("disk full: ") && rejected.body.contains(" bytes free"),
+        "{}",
+        rejected.body
+    );
+    assert!(rejected.header("retry-after").is_some());
+    assert!(accepted > 0);
     let health = client.request("GET", "/health", &[], b"");
     assert_eq!(health.status, 503, "{}", health.body);
     // The rejected write may be partially stored, so the exact count is unknown.
@@ -60,15 +64,15 @@ fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
     assert!(count(&client).contains("[[0,"), "{}", count(&client));
 
     std::fs::remove_file(&ballast).expect("the ballast can be removed");
-    let waiting = Instant::now();
-    while write(&client, taken).status != 204 {
+    let freed_at = Instant::now();
+    while write(&client, accepted).status != 204 {
         assert!(
-            waiting.elapsed() < SEEN_MAX,
+            freed_at.elapsed() < RECOVERY_TIMEOUT,
             "writes are still rejected after space was freed:\n{}",
             node.log()
         );
         std::thread::sleep(Duration::from_millis(100));
     }
-    taken += 1;
-    assert!(count(&client).contains(&format!("[0,{}]", taken * 5_000)), "{}", count(&client));
+    accepted += 1;
+    assert!(count(&client).contains(&format!("[0,{}]", accepted * 5_000)), "{}", count(&client));
 }

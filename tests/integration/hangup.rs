@@ -9,7 +9,7 @@ use std::time::Duration;
 use socket2::SockRef;
 
 use crate::support::receiver::LOCALHOST;
-use crate::support::{Client, Node, TRUE_WITHIN, encode, free_port, wait_until};
+use crate::support::{Client, Node, WAIT_TIMEOUT, encode, free_port, wait_until};
 
 /// Runs for minutes over the points of [`node_with_points`].
 const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow \
@@ -17,13 +17,13 @@ const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow 
 
 /// How a sender ends its connection.
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum Disconnect {
     HalfClose,
     Close,
     Reset,
 }
 
-const ENDS: [End; 3] = [End::HalfClose, End::Close, End::Reset];
+const DISCONNECTS: [Disconnect; 3] = [Disconnect::HalfClose, Disconnect::Close, Disconnect::Reset];
 
 fn node_with_points(configuration: &str) -> Node {
     let node = Node::start(&format!("{configuration}\n[engine]\ncores = 1\n"));
@@ -42,19 +42,21 @@ fn query(statements: &str) -> String {
 
 /// Sends `text` and ends the connection while the server is paused, so that it finds both at once. Returns
 /// the socket of a half-closed connection.
-fn send(node: &Node, address: &str, text: &str, end: End) -> Option<TcpStream> {
+fn send(node: &Node, address: &str, text: &str, end: Disconnect) -> Option<TcpStream> {
     node.signal(libc::SIGSTOP);
     let mut stream = TcpStream::connect(address).expect("the connection works");
-    stream.set_read_timeout(Some(TRUE_WITHIN)).expect("the connection works");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the connection works");
     stream.write_all(text.as_bytes()).expect("the connection works");
     match end {
-        End::HalfClose => stream.shutdown(Shutdown::Write).expect("the connection works"),
-        End::Close => {}
-        End::Reset => SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("the connection works"),
+        Disconnect::HalfClose => stream.shutdown(Shutdown::Write).expect("the connection works"),
+        Disconnect::Close => {}
+        Disconnect::Reset => {
+            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("the connection works")
+        }
     }
-    let kept = matches!(end, End::HalfClose).then_some(stream);
+    let half_closed = matches!(end, Disconnect::HalfClose).then_some(stream);
     node.signal(libc::SIGCONT);
-    kept
+    half_closed
 }
 
 fn response(mut stream: impl Read) -> String {
@@ -82,7 +84,7 @@ fn http_writes_survive_a_hangup() {
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\""
     ));
     let (client, opentsdb) = (node.client(), format!("127.0.0.1:{port}"));
-    for end in ENDS {
+    for end in DISCONNECTS {
         let line = |time: usize| format!("{end:?} value=1 {time}\n");
         let chunk = format!("{:x}\r\n{}\r\n0\r\n\r\n", line(4).len(), line(4));
         let put = format!(r#"{{"metric":"{end:?}","timestamp":5,"value":1}}"#);
@@ -113,7 +115,7 @@ fn a_truncated_body_stores_nothing() {
     let node = node_with_points("");
     let client = node.client();
     let text = post("/write?db=db", "", "cut v=1 1\ncut v=2 22");
-    let stream = send(&node, &client.address, &text[..text.len() - 1], End::HalfClose).unwrap();
+    let stream = send(&node, &client.address, &text[..text.len() - 1], Disconnect::HalfClose).unwrap();
     assert!(response(stream).starts_with("HTTP/1.1 400 "));
     assert!(!client.query("db", "SHOW MEASUREMENTS").contains("cut"));
 }
@@ -122,7 +124,7 @@ fn a_truncated_body_stores_nothing() {
 fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
     let node = node_with_points("");
     let client = node.client();
-    for end in [End::Close, End::Reset] {
+    for end in [Disconnect::Close, Disconnect::Reset] {
         let statements = format!("CREATE DATABASE {end:?}; SELECT v INTO {end:?} FROM slow; {ENDLESS}");
         // The write runs only after the endless query has ended.
         let text = query(&statements) + &post("/write?db=db", "", &format!("{end:?} v=3 3"));
@@ -137,7 +139,7 @@ fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
 fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     let node = node_with_points("");
     let client = node.client();
-    let stream = send(&node, &client.address, &query(ENDLESS), End::HalfClose).unwrap();
+    let stream = send(&node, &client.address, &query(ENDLESS), Disconnect::HalfClose).unwrap();
     assert_eq!(stream.peek(&mut [0]).unwrap(), 1, "the probe arrives while the query runs");
     client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
     let text = response(stream);
@@ -148,7 +150,7 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
 /// input would reset the connection.
 fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(&client.address).expect("the connection works");
-    stream.set_read_timeout(Some(TRUE_WITHIN)).expect("the connection works");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the connection works");
     let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
     let request = post(&path, "", "").replace("HTTP/1.1", version);
     stream.write_all(request.as_bytes()).expect("the connection works");
@@ -210,7 +212,7 @@ fn a_client_that_half_closes_and_leaves_later_cancels_its_query() {
     for is_streaming in [false, true] {
         let mut stream = match is_streaming {
             true => streaming_response(&client, "HTTP/1.1").0,
-            false => send(&node, &client.address, &query(ENDLESS), End::HalfClose).unwrap(),
+            false => send(&node, &client.address, &query(ENDLESS), Disconnect::HalfClose).unwrap(),
         };
         if is_streaming {
             stream.shutdown(Shutdown::Write).unwrap();
@@ -231,7 +233,7 @@ fn lines_survive_a_hangup_on_every_stream_listener() {
         )
     });
     let node = node_with_points(&sections.collect::<String>());
-    for end in ENDS {
+    for end in DISCONNECTS {
         // The first lines provoke responses, which a closed socket rejects.
         let texts = [
             format!("bad\n\nbad\n\n{end:?} value=1 1\n"),
@@ -270,7 +272,7 @@ fn writes_over_tls_survive_a_hangup() {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = Arc::new(builder.unwrap().with_root_certificates(roots).with_no_client_auth());
-    for end in [End::HalfClose, End::Close] {
+    for end in [Disconnect::HalfClose, Disconnect::Close] {
         let put =
             |time| post("/api/put", "", &format!(r#"{{"metric":"{end:?}","timestamp":{time},"value":1}}"#));
         let session = rustls::ClientConnection::new(Arc::clone(&config), "127.0.0.1".try_into().unwrap());
@@ -279,7 +281,7 @@ fn writes_over_tls_survive_a_hangup() {
         let mut stream = rustls::StreamOwned::new(session.unwrap(), socket);
         stream.write_all((1..=5).map(put).collect::<String>().as_bytes()).unwrap();
         stream.flush().unwrap();
-        if matches!(end, End::HalfClose) {
+        if matches!(end, Disconnect::HalfClose) {
             stream.sock.shutdown(Shutdown::Write).unwrap();
             let mut text = String::new();
             // The server may close without a `close_notify`, as this client did.

@@ -1,17 +1,17 @@
 //! `tidemark -import` reports every failure and leaves the target's retention policies unchanged.
 
 use crate::foreign_files::node_with_point;
-use crate::shell::{Run, import, shell};
+use crate::shell::{ShellOutput, import, shell};
 use crate::support::Node;
 
-fn import_text(node: &Node, text: &str) -> Run {
+fn import_text(node: &Node, text: &str) -> ShellOutput {
     let path = node.data().join("import");
     std::fs::write(&path, text).expect("failed to write the import file");
     import(node, &path, &["-database", "d"])
 }
 
 #[test]
-fn an_import_that_skips_a_line_names_the_cause_and_fails() {
+fn import_fails_with_the_cause_of_a_skipped_line() {
     let node = node_with_point();
     for (text, cause) in [
         ("name,time,depth\npond,1700000000,1.5\n", "If the file is CSV"),
@@ -29,7 +29,7 @@ fn an_import_that_skips_a_line_names_the_cause_and_fails() {
 }
 
 #[test]
-fn an_import_sets_retention_policies_only_of_new_databases() {
+fn import_sets_policies_only_on_new_databases() {
     let node = node_with_point();
     let export = |database: &str| {
         format!(
@@ -54,7 +54,7 @@ fn an_import_sets_retention_policies_only_of_new_databases() {
 }
 
 #[test]
-fn a_byte_order_mark_does_not_hide_the_heading_of_a_concatenated_file() {
+fn heading_after_byte_order_mark_is_recognized() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
     let run = import_text(&node, "\u{feff}m v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n");
@@ -63,7 +63,7 @@ fn a_byte_order_mark_does_not_hide_the_heading_of_a_concatenated_file() {
 }
 
 #[test]
-fn an_import_can_replace_the_default_policy_of_its_own_database() {
+fn import_can_replace_default_policy_of_new_database() {
     let node = node_with_point();
     let run = import_text(
         &node,
@@ -75,7 +75,7 @@ fn an_import_can_replace_the_default_policy_of_its_own_database() {
 }
 
 #[test]
-fn a_user_who_can_only_write_imports_an_export_into_an_existing_database() {
+fn write_only_user_can_import_into_existing_database() {
     let mut node = node_with_point();
     let path = node.data().join("export");
     let path_arg = path.to_str().expect("path is not UTF-8");
@@ -87,7 +87,7 @@ fn a_user_who_can_only_write_imports_an_export_into_an_existing_database() {
     );
     node.stop();
     node.configuration = format!("auth-enabled = true\n{}", node.configuration);
-    node.start_again();
+    node.restart();
     let run = import(&node, &path, &["-username", "w", "-password", "p"]);
     assert_eq!(run.status, 0, "{}", run.err);
     std::fs::write(&path, "failed to write the import file").expect("written");

@@ -9,13 +9,13 @@ fn send(port: u16, text: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     stream.write_all(text.as_bytes()).expect("sent");
     stream.shutdown(std::net::Shutdown::Write).expect("closed");
-    let mut answer = String::new();
-    let _ = stream.read_to_string(&mut answer);
-    answer
+    let mut response = String::new();
+    let _ = stream.read_to_string(&mut response);
+    response
 }
 
 #[test]
-fn graphite_lines_come_by_tcp_and_udp() {
+fn graphite_accepts_tcp_and_udp() {
     let (tcp, udp) = (free_port(), free_port());
     let node = Node::start(&format!(
         "[[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{tcp}\"\ndatabase = \"g\"\n\
@@ -43,7 +43,7 @@ fn graphite_lines_come_by_tcp_and_udp() {
 }
 
 #[test]
-fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
+fn opentsdb_accepts_telnet_and_http_on_one_port() {
     let port = free_port();
     let node = Node::start(&format!(
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\n\
@@ -72,7 +72,7 @@ fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
 }
 
 #[test]
-fn a_put_over_http_is_answered_when_it_is_durable() {
+fn opentsdb_http_put_is_durable_when_acknowledged() {
     let port = free_port();
     // With this batch timeout, the kill would lose the points if HTTP puts were batched like telnet lines.
     let mut node = Node::start(&format!(
@@ -92,31 +92,31 @@ fn a_put_over_http_is_answered_when_it_is_durable() {
     };
     assert_eq!(put("", &point("a", "\"1.5\"")), (204, String::new()));
     let mixed = format!("[{},{},{}]", point("b", "2"), point("b", "\"much\""), point("c", "3"));
-    let (status, told) = put("", &mixed);
-    assert!(status == 400 && told.contains("1 of 3 data points had errors"), "{told}");
+    let (status, response) = put("", &mixed);
+    assert!(status == 400 && response.contains("1 of 3 data points had errors"), "{response}");
     assert_eq!(put("?summary", &mixed), (400, r#"{"success":2,"failed":1}"#.to_owned()));
-    let (status, told) = put("?details", &mixed);
-    assert!(status == 400 && told.contains(r#""error":"the value is not a number""#), "{told}");
+    let (status, response) = put("?details", &mixed);
+    assert!(status == 400 && response.contains(r#""error":"the value is not a number""#), "{response}");
     assert_eq!(
         put("?details=true", &point("a", "4")),
         (200, r#"{"success":1,"failed":0,"errors":[]}"#.to_owned())
     );
     node.kill();
-    node.start_again();
+    node.restart();
     let all =
         node.client().query("o", "SELECT volume, value FROM a; SELECT value FROM b; SELECT value FROM c");
-    for wanted in
+    for expected in
         [r#"[[1500000000000000000,"C:",4]]"#, "[[1500000000000000000,2]]", "[[1500000000000000000,3]]"]
     {
-        assert!(all.contains(wanted), "{all}");
+        assert!(all.contains(expected), "{all}");
     }
 }
 
 #[test]
-fn collectd_datagrams_come_as_the_listener_asks_for_them() {
-    let folder = tempfile::tempdir().expect("a directory");
+fn collectd_accepts_only_validly_signed_packets() {
+    let dir = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::write(&path, text).expect("written");
         path.display().to_string()
     };
@@ -129,18 +129,21 @@ fn collectd_datagrams_come_as_the_listener_asks_for_them() {
     let client = node.client();
     // `unsigned` holds a load of 1.5 for host h. The signature was generated with Python. The packet is sent
     // unsigned, then with one signature bit flipped, then with the valid signature.
-    let plain = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
-    let rest = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
+    let unsigned = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
+    let signature = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
-    for datagram in [plain.to_owned(), format!("02000029{}{plain}", rest.replacen("ea", "eb", 1))] {
-        socket.send_to(&bytes(&datagram), ("127.0.0.1", port)).expect("sent");
+    for datagram in [unsigned.to_owned(), format!("02000029{}{unsigned}", signature.replacen("ea", "eb", 1))]
+    {
+        socket.send_to(&decode_hex(&datagram), ("127.0.0.1", port)).expect("sent");
     }
     // 143 bytes received, one value dropped, one invalid packet, and no points written.
     client.query_until("", "SHOW STATS FOR 'collectd'", r#""values":[[0,0,143,1,1,0,0,0]]"#);
-    socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
+    socket
+        .send_to(&decode_hex(&format!("02000029{signature}{unsigned}")), ("127.0.0.1", port))
+        .expect("sent");
     client.query_until("collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
     // The auth file is reloaded when it changes, at most once per second.
-    let (refused, points) = (4, 5);
+    let (rejected, points) = (4, 5);
     let count = |at: usize| -> u64 {
         let stats = client.query("", "SHOW STATS FOR 'collectd'");
         let values = stats.split_once("\"values\":[[").expect("values").1;
@@ -149,47 +152,58 @@ fn collectd_datagrams_come_as_the_listener_asks_for_them() {
     for (users, is_known) in [("bob: bu1lder\n", false), ("alice: w0nderl4nd\n", true)] {
         file("users", users);
         wait_until("the auth file is reloaded", || {
-            let before = [refused, points].map(count);
-            socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
-            wait_until("the packet is received", || [refused, points].map(count) != before);
-            (count(refused) == before[0]) == is_known
+            let before = [rejected, points].map(count);
+            socket
+                .send_to(&decode_hex(&format!("02000029{signature}{unsigned}")), ("127.0.0.1", port))
+                .expect("sent");
+            wait_until("the packet is received", || [rejected, points].map(count) != before);
+            (count(rejected) == before[0]) == is_known
         });
     }
 }
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn decode_hex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
 }
 
 #[test]
-fn a_protocol_nobody_knows_is_refused_at_start() {
-    refused("[[graphite]]\nprotocol = \"pigeon\"\n", "unrecognized Graphite input protocol pigeon");
+fn unknown_graphite_protocol_prevents_startup() {
+    assert_startup_fails(
+        "[[graphite]]\nprotocol = \"pigeon\"\n",
+        "unrecognized Graphite input protocol pigeon",
+    );
 }
 
 #[test]
-fn collectd_protection_without_its_users_is_refused_at_start() {
-    let asking = |level: &str, file: &str| {
+fn invalid_collectd_security_config_prevents_startup() {
+    let section = |level: &str, file: &str| {
         format!(
             "[[collectd]]\ntypesdb = \"/dev/null\"\nsecurity-level = \"{level}\"\nauth-file = \"{file}\"\n"
         )
     };
-    refused(
-        &asking("Sign", "/dev/null"),
+    assert_startup_fails(
+        &section("Sign", "/dev/null"),
         "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"",
     );
-    refused(&asking("sign", "/nowhere"), "collectd.auth-file /nowhere: No such file or directory");
-    refused(&asking("encrypt", "/dev/null"), "collectd.auth-file /dev/null: the file contains no users");
+    assert_startup_fails(
+        &section("sign", "/nowhere"),
+        "collectd.auth-file /nowhere: No such file or directory",
+    );
+    assert_startup_fails(
+        &section("encrypt", "/dev/null"),
+        "collectd.auth-file /dev/null: the file contains no users",
+    );
 }
 
 /// Asserts that a node with this listener enabled fails to start and prints `expected`.
-fn refused(section: &str, why: &str) {
-    let folder = tempfile::tempdir().expect("a directory");
-    let config = folder.path().join("config");
+fn assert_startup_fails(section: &str, expected: &str) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("config");
     let text = format!(
         "bind-address = \"127.0.0.1:0\"\n[meta]\ndir = \"{0}/m\"\n[data]\ndir = \"{0}/d\"\n[http]\n\
          bind-address = \"127.0.0.1:0\"\n\
          {section}enabled = true\n",
-        folder.path().display()
+        dir.path().display()
     );
     std::fs::write(&config, text).expect("written");
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_tidemarkd"))
@@ -199,7 +213,7 @@ fn refused(section: &str, why: &str) {
         .expect("the server exits");
     let all = [output.stdout, output.stderr].concat();
     let all = String::from_utf8_lossy(&all);
-    assert!(all.contains(why), "{all}");
+    assert!(all.contains(expected), "{all}");
 }
 
 #[test]

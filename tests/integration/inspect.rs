@@ -26,8 +26,8 @@ fn fill(node: &Node) {
     client.query("d", "DELETE FROM m WHERE host = 'h2'");
 }
 
-fn files(folder: &Path, out: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+fn files(dir: &Path, out: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.path() {
             path if path.is_dir() => files(&path, out),
             path => out.push(path),
@@ -51,19 +51,19 @@ fn sorted(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn a_stopped_server_tells_what_it_has_and_exports_what_it_would_answer() {
+fn inspect_reports_and_exports_a_stopped_server() {
     let mut node = Node::start("[engine]\ncores = 2");
     fill(&node);
     let from_server = printed(&tidemark(&node, &["-export"]));
-    let refused = tidemarkd(&node, &["inspect"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("a server is running on"));
+    let rejected = tidemarkd(&node, &["inspect"]);
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("a server is running on"));
 
     // After a kill, some rows exist only in the WAL.
     node.kill();
-    comes_back(&node, &from_server);
-    node.start_again();
+    assert_export_round_trips(&node, &from_server);
+    node.restart();
     node.stop();
-    comes_back(&node, &from_server);
+    assert_export_round_trips(&node, &from_server);
 
     let before = contents(node.data());
     let report = printed(&tidemarkd(&node, &["inspect"]));
@@ -78,36 +78,42 @@ fn a_stopped_server_tells_what_it_has_and_exports_what_it_would_answer() {
 
 /// The WAL also contains rejected rows, and overwrites and deletes of data in TSM files.
 #[test]
-fn a_killed_server_exports_what_it_would_answer_whatever_its_logs_have() {
+fn export_of_a_killed_server_matches_its_query_results() {
     let mut node = Node::start("[engine]\ncores = 2");
     let client = node.client();
     client.query("", "CREATE DATABASE d");
-    let of_all = |fields: &str| (0..20).map(|host| format!("m,host=h{host} {fields}\n")).collect::<String>();
-    assert_eq!(client.write("db=d", &[of_all("v=1,w=1 1"), of_all("v=1,w=1 2")].concat()).status, 204);
+    let for_all_hosts =
+        |fields: &str| (0..20).map(|host| format!("m,host=h{host} {fields}\n")).collect::<String>();
+    assert_eq!(
+        client.write("db=d", &[for_all_hosts("v=1,w=1 1"), for_all_hosts("v=1,w=1 2")].concat()).status,
+        204
+    );
     node.stop();
-    node.start_again();
+    node.restart();
     // The restart flushed the points above. The following writes exist only in the WAL.
     assert_eq!(
-        client.write("db=d", &[of_all("v=2 1"), of_all("v=3 1"), of_all("w=4 3")].concat()).status,
+        client
+            .write("db=d", &[for_all_hosts("v=2 1"), for_all_hosts("v=3 1"), for_all_hosts("w=4 3")].concat())
+            .status,
         204
     );
     assert_eq!(client.write("db=d", "m,host=h0 f=1i 1").status, 204);
-    assert_eq!(client.write("db=d", &of_all("f=\"refused\" 5")).status, 400);
-    assert_eq!(client.write("db=d", &of_all("f=2i 6")).status, 204);
+    assert_eq!(client.write("db=d", &for_all_hosts("f=\"refused\" 5")).status, 400);
+    assert_eq!(client.write("db=d", &for_all_hosts("f=2i 6")).status, 204);
     client.query("d", "DELETE FROM m WHERE host = 'h3' AND time <= 2");
     assert_eq!(client.write("db=d", "m,host=h3 v=5 2").status, 204);
     let from_server = printed(&tidemark(&node, &["-export"]));
     assert!(from_server.contains("m,host=h4 v=3,w=1 1\n") && from_server.contains("m,host=h3 v=5 2\n"));
     node.kill();
     let before = contents(node.data());
-    comes_back(&node, &from_server);
+    assert_export_round_trips(&node, &from_server);
     assert!(contents(node.data()) == before, "inspect modified the data directory");
-    node.start_again();
+    node.restart();
     assert_eq!(sorted(&printed(&tidemark(&node, &["-export"]))), sorted(&from_server));
 }
 
 /// Asserts that importing the stopped node's export into a new node reproduces `from_server`.
-fn comes_back(node: &Node, from_server: &str) {
+fn assert_export_round_trips(node: &Node, from_server: &str) {
     let saved = node.data().join("saved.gz");
     let path = saved.to_str().expect("valid UTF-8");
     printed(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
@@ -117,15 +123,15 @@ fn comes_back(node: &Node, from_server: &str) {
     fs::remove_file(saved).expect("removed");
 }
 
-fn contents(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut paths = Vec::new();
-    files(folder, &mut paths);
+    files(dir, &mut paths);
     paths.sort();
     paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("read"))).collect()
 }
 
 #[test]
-fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
+fn corruption_is_located_and_the_rest_is_exported() {
     let mut node = Node::start("[engine]\ncores = 1");
     let client = node.client();
     client.query("", "CREATE DATABASE d");
@@ -135,7 +141,7 @@ fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
         .collect();
     assert_eq!(client.write("db=d", &lines).status, 204);
     node.stop();
-    let whole = printed(&tidemarkd(&node, &["inspect", "export"]));
+    let complete = printed(&tidemarkd(&node, &["inspect", "export"]));
     let mut paths = Vec::new();
     files(&node.data().join("data/data"), &mut paths);
     let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
@@ -146,14 +152,14 @@ fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
     fs::write(path, &bytes).expect("written");
 
     let verified = tidemarkd(&node, &["inspect", "verify"]);
-    let told = String::from_utf8_lossy(&verified.stderr);
-    assert_eq!(verified.status.code(), Some(1), "{told}");
-    assert!(told.contains(&format!("corrupt: {} at byte", path.display())), "{told}");
+    let stderr = String::from_utf8_lossy(&verified.stderr);
+    assert_eq!(verified.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains(&format!("corrupt: {} at byte", path.display())), "{stderr}");
     let saved = tidemarkd(&node, &["inspect", "export"]);
     assert_eq!(saved.status.code(), Some(1));
     let saved = String::from_utf8_lossy(&saved.stdout);
-    let (saved, whole) = (saved.lines().count(), whole.lines().count());
-    assert!(saved < whole && saved > whole / 2, "{saved} of {whole} lines");
+    let (saved, complete) = (saved.lines().count(), complete.lines().count());
+    assert!(saved < complete && saved > complete / 2, "{saved} of {complete} lines");
 
     let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("valid UTF-8")]));
     assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::oracle::Random;
-use crate::oracle::random::number;
+use crate::oracle::random::env_number;
 use crate::support::{Load, Node};
 
 /// Returns a configuration with a small cache and short cold durations, so that kills interrupt snapshots and
@@ -22,35 +22,35 @@ pub fn configuration(cores: u64) -> String {
 /// Returns the seed in the environment variable `name`, or a new one based on the current time.
 pub fn seed(name: &str) -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    number(name, since.map_or(1, |since| since.as_nanos() as u64 % 1_000_000_007))
+    env_number(name, since.map_or(1, |since| since.as_nanos() as u64 % 1_000_000_007))
 }
 
 /// The database is recreated after this many kills, because verification slows down as it grows.
-const CYCLES_OF_A_DATABASE: u64 = 10;
+const CYCLES_PER_DATABASE: u64 = 10;
 
 #[test]
-fn nothing_acknowledged_is_lost_and_nothing_invented_by_kill_9() {
-    let cycles = number("TIDEMARK_KILL_CYCLES", 20);
+fn acknowledged_writes_survive_sigkill() {
+    let cycles = env_number("TIDEMARK_KILL_CYCLES", 20);
     let seed = seed("TIDEMARK_KILL_SEED");
     let mut random = Random::new(seed);
     let mut node = Node::start(&configuration(2));
     let mut load = Load::new(seed);
     let mut acknowledged = 0;
     for cycle in 0..cycles {
-        if cycle % CYCLES_OF_A_DATABASE == 0 {
+        if cycle % CYCLES_PER_DATABASE == 0 {
             acknowledged += load.acknowledged();
             assert!(!node.client().query("", "DROP DATABASE db").contains("error"));
             assert!(!node.client().query("", "CREATE DATABASE db").contains("error"));
             load = Load::new(random.next());
         }
         let client = node.client();
-        let moment = Duration::from_millis(random.below(500));
+        let delay = Duration::from_millis(random.below(500));
         load.run(&client, || {
-            std::thread::sleep(moment);
+            std::thread::sleep(delay);
             node.kill();
         });
         node.configuration = configuration(1 + random.below(2));
-        node.start_again();
+        node.restart();
         load.check(&node.client(), &format!("kill {cycle} of the run with seed {seed}"));
     }
     acknowledged += load.acknowledged();

@@ -9,7 +9,7 @@ use crate::support::{Client, Node, free_port, wait_until};
 const SMALL: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
 
 #[test]
-fn a_body_that_can_never_fit_gets_413() {
+fn body_larger_than_the_request_pool_gets_413() {
     let port = free_port();
     let node =
         Node::start(&format!("{SMALL}[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\""));
@@ -43,7 +43,7 @@ fn a_body_that_can_never_fit_gets_413() {
 }
 
 #[test]
-fn a_batch_larger_than_the_write_pool_gets_413() {
+fn batch_larger_than_the_write_pool_gets_413() {
     let node = Node::start("[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -54,7 +54,7 @@ fn a_batch_larger_than_the_write_pool_gets_413() {
 }
 
 #[test]
-fn a_url_may_have_a_mebibyte() {
+fn one_mebibyte_url_is_accepted() {
     let node = Node::start(SMALL);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -123,14 +123,14 @@ fn wide_line(fields: usize, time: usize) -> String {
 
 /// Returns a hinted handoff statistic for the node's only peer.
 fn hint_statistic(node: &Node, name: &str) -> Option<u64> {
-    let answer = node.client().query("", "SHOW STATS FOR 'hh_processor'");
-    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+    let response = node.client().query("", "SHOW STATS FOR 'hh_processor'");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
     let series = &json["results"][0]["series"][0];
     series["values"][0][series["columns"].as_array()?.iter().position(|column| column == name)?].as_u64()
 }
 
 #[test]
-fn a_batch_larger_than_a_replicas_write_pool_is_split() {
+fn batch_larger_than_a_replica_write_pool_is_split() {
     let (large, small) = start_unequal(SMALL_WRITE_POOL);
     for (node, times) in [(&large, 1..31), (&small, 31..61)] {
         let body: String = times.map(|time| wide_line(1, time)).collect();
@@ -141,7 +141,7 @@ fn a_batch_larger_than_a_replicas_write_pool_is_split() {
 }
 
 #[test]
-fn a_line_larger_than_a_replicas_pool_gets_413_unless_the_level_is_met() {
+fn oversized_line_gets_413_unless_consistency_is_met() {
     for (configuration, fields) in [(SMALL_WRITE_POOL, 30), (SMALL, 180)] {
         let (large, small) = start_unequal(configuration);
         let reply = large.client().write("db=db&consistency=all", &wide_line(fields, 1));
@@ -156,13 +156,13 @@ fn a_line_larger_than_a_replicas_pool_gets_413_unless_the_level_is_met() {
 }
 
 #[test]
-fn a_hint_larger_than_a_replicas_request_pool_does_not_block_later_hints() {
+fn oversized_hint_does_not_block_later_hints() {
     let (large, mut small) = start_unequal(SMALL);
     small.stop();
     for line in [wide_line(180, 1), wide_line(1, 2)] {
         wait_until("the line is stored", || large.client().write("db=db", &line).status == 204);
     }
-    small.start_again();
+    small.restart();
     wait_until("the queue is empty", || hint_statistic(&large, "queueBytes") == Some(0));
     assert_eq!(hint_statistic(&large, "writeDropped"), Some(1));
     small.client().query_until("db", "SELECT count(s) FROM m", "[0,3]");

@@ -2,12 +2,12 @@
 
 use crate::support::{Client, Node, encode, wait_until};
 
-fn ask(client: &Client, parameters: &str, statement: &str) -> String {
+fn query(client: &Client, parameters: &str, statement: &str) -> String {
     let path = format!("/query?db=db&epoch=ns&{parameters}&q={}", encode(statement));
     client.request("POST", &path, &[], b"").body.trim_end().to_owned()
 }
 
-fn with_rows(configuration: &str) -> Node {
+fn node_with_rows(configuration: &str) -> Node {
     let node = Node::start(configuration);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -17,18 +17,18 @@ fn with_rows(configuration: &str) -> Node {
 }
 
 #[test]
-fn rows_beyond_the_limit_are_cut_and_the_series_is_partial_unless_chunked() {
-    let node = with_rows("max-row-limit = 3\n");
+fn max_row_limit_truncates_unless_chunked() {
+    let node = node_with_rows("max-row-limit = 3\n");
     let client = node.client();
     let rows = r#"[[0,0],[1,1],[2,2]]"#;
     assert_eq!(
-        ask(&client, "", "SELECT v FROM m WHERE t = 'a'"),
+        query(&client, "", "SELECT v FROM m WHERE t = 'a'"),
         format!(
             r#"{{"results":[{{"statement_id":0,"series":[{{"name":"m","columns":["time","v"],"values":{rows},"partial":true}}]}}]}}"#
         )
     );
     // Statements after the limit is reached are not executed.
-    let more = ask(&client, "", "SELECT v FROM m WHERE t = 'a' LIMIT 3; SHOW DATABASES");
+    let more = query(&client, "", "SELECT v FROM m WHERE t = 'a' LIMIT 3; SHOW DATABASES");
     assert_eq!(
         more,
         format!(
@@ -38,58 +38,60 @@ fn rows_beyond_the_limit_are_cut_and_the_series_is_partial_unless_chunked() {
     let path = format!("/query?db=db&q={}", encode("SELECT v FROM m WHERE t = 'a'; SHOW DATABASES"));
     let table = client.request("GET", &path, &[("Accept", "text/csv")], b"").body;
     assert_eq!(table, "name,tags,time,v\nm,,0,0\nm,,1,1\nm,,2,2\n");
-    let chunked = ask(&client, "chunked=true&chunk_size=20", "SELECT v FROM m WHERE t = 'a'");
+    let chunked = query(&client, "chunked=true&chunk_size=20", "SELECT v FROM m WHERE t = 'a'");
     let chunks: Vec<_> = chunked.lines().collect();
     assert_eq!(chunks.len(), 3);
     assert!(chunks[0].contains(r#""partial":true"#) && !chunks[2].contains("partial"), "{chunked}");
 }
 
 #[test]
-fn an_answer_in_message_pack_is_held_within_the_memory_of_a_query_unless_chunked() {
+fn unchunked_msgpack_counts_against_query_memory() {
     let node = Node::start("[engine]\ncores = 1\nmemory = \"64m\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let text = "x".repeat(1_000);
     let lines: String = (0..4_000).map(|at| format!("m s=\"{text}\" {at}\n")).collect();
     assert_eq!(client.write("db=db", &lines).status, 204);
-    let ask = |parameters: &str, accept: &str, statement: &str| {
+    let query = |parameters: &str, accept: &str, statement: &str| {
         let path = format!("/query?db=db&{parameters}q={}", encode(statement));
         client.request_bytes("GET", &path, &[("Accept", accept)], b"").1
     };
-    let has = |answer: &[u8], text: &str| answer.windows(text.len()).any(|bytes| bytes == text.as_bytes());
-    let packed = "application/x-msgpack";
-    let refused = ask("", packed, "SELECT s FROM m");
-    assert!(has(&refused, "bytes of memory") && refused.len() < 1_000, "{} bytes", refused.len());
-    assert!(ask("", packed, "SELECT s FROM m LIMIT 1000").len() > 1_000_000);
-    assert!(ask("chunked=true&chunk_size=500&", packed, "SELECT s FROM m").len() > 4_000_000);
-    assert!(ask("", "application/json", "SELECT s FROM m").len() > 4_000_000);
+    let contains =
+        |response: &[u8], text: &str| response.windows(text.len()).any(|bytes| bytes == text.as_bytes());
+    let msgpack = "application/x-msgpack";
+    let rejected = query("", msgpack, "SELECT s FROM m");
+    assert!(contains(&rejected, "bytes of memory") && rejected.len() < 1_000, "{} bytes", rejected.len());
+    assert!(query("", msgpack, "SELECT s FROM m LIMIT 1000").len() > 1_000_000);
+    assert!(query("chunked=true&chunk_size=500&", msgpack, "SELECT s FROM m").len() > 4_000_000);
+    assert!(query("", "application/json", "SELECT s FROM m").len() > 4_000_000);
 }
 
 #[test]
-fn selects_beyond_their_limits_are_refused() {
-    let node =
-        with_rows("[coordinator]\nmax-select-point = 60\nmax-select-series = 1\nmax-select-buckets = 10\n");
+fn selects_over_their_limits_are_rejected() {
+    let node = node_with_rows(
+        "[coordinator]\nmax-select-point = 60\nmax-select-series = 1\nmax-select-buckets = 10\n",
+    );
     let client = node.client();
-    let refused = |statement: &str| ask(&client, "", statement);
-    assert!(refused("SELECT v FROM m").contains("max-select-series limit exceeded: (2/1)"));
-    let buckets =
-        refused("SELECT mean(v) FROM m WHERE t = 'a' AND time >= 0 AND time < 50 GROUP BY time(1ns)");
+    let run = |statement: &str| query(&client, "", statement);
+    assert!(run("SELECT v FROM m").contains("max-select-series limit exceeded: (2/1)"));
+    let buckets = run("SELECT mean(v) FROM m WHERE t = 'a' AND time >= 0 AND time < 50 GROUP BY time(1ns)");
     assert!(buckets.contains("max-select-buckets limit exceeded: (49/10)"), "{buckets}");
-    assert!(refused("SELECT v FROM m WHERE t = 'a' LIMIT 1").contains("[[0,0]]"));
+    assert!(run("SELECT v FROM m WHERE t = 'a' LIMIT 1").contains("[[0,0]]"));
 }
 
 #[test]
-fn slow_queries_and_ended_ones_are_logged() {
-    let mut node = with_rows("[coordinator]\nlog-queries-after = \"1ns\"\nlog-timedout-queries = true\n");
-    ask(&node.client(), "", "SELECT mean(v) FROM m");
+fn slow_queries_are_logged() {
+    let mut node =
+        node_with_rows("[coordinator]\nlog-queries-after = \"1ns\"\nlog-timedout-queries = true\n");
+    query(&node.client(), "", "SELECT mean(v) FROM m");
     node.stop();
     let log = node.log();
     assert!(log.contains("slow query") && log.contains("SELECT mean(v) FROM m"), "{log}");
 }
 
 #[test]
-fn the_access_log_has_only_the_statuses_that_are_asked_for() {
-    let mut node = with_rows("log-enabled = true\naccess-log-status-filters = [\"4xx\"]\n");
+fn access_log_applies_status_filters() {
+    let mut node = node_with_rows("log-enabled = true\naccess-log-status-filters = [\"4xx\"]\n");
     let client = node.client();
     let headers = [("User-Agent", "a \"b\""), ("X-Forwarded-For", "10.1.1.1"), ("X-Request-Id", "mine")];
     assert_eq!(client.request("POST", "/write?db=none", &headers, b"m v=1").status, 404);
@@ -103,8 +105,8 @@ fn the_access_log_has_only_the_statuses_that_are_asked_for() {
 }
 
 #[test]
-fn browsers_of_other_origins_may_ask_and_ids_come_back() {
-    let node = with_rows("");
+fn cors_headers_and_request_ids_are_returned() {
+    let node = node_with_rows("");
     let client = node.client();
     let headers = [("Origin", "http://grafana.example"), ("Request-Id", "abc")];
     let reply = client.request("OPTIONS", "/query", &headers, b"");
@@ -122,23 +124,23 @@ const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m WHE
                        GROUP BY time(100ms) FILL(previous)";
 
 #[test]
-fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
+fn admin_can_kill_a_query_at_the_concurrency_limit() {
     let node = Node::start("auth-enabled = true\n[coordinator]\nmax-concurrent-queries = 1\n");
     let client = node.client();
     let (root, user) = ("u=root&p=root", "u=alice&p=alice");
-    ask(&client, "", "CREATE USER root WITH PASSWORD 'root' WITH ALL PRIVILEGES");
-    ask(
+    query(&client, "", "CREATE USER root WITH PASSWORD 'root' WITH ALL PRIVILEGES");
+    query(
         &client,
         root,
         "CREATE DATABASE db; CREATE USER alice WITH PASSWORD 'alice'; GRANT ALL ON db TO alice",
     );
     assert_eq!(client.write(&format!("{user}&db=db"), "m v=1 1\nm v=2 10000000000000\n").status, 204);
     std::thread::scope(|scope| {
-        let endless = scope.spawn(|| ask(&node.client(), user, ENDLESS));
+        let endless = scope.spawn(|| query(&node.client(), user, ENDLESS));
         let mut id = None;
         wait_until("the query is listed", || {
             // SHOW QUERIES is never rejected and does not use a query slot.
-            let listed = ask(&client, user, "SHOW QUERIES");
+            let listed = query(&client, user, "SHOW QUERIES");
             let json: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
             let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
             let endless =
@@ -146,12 +148,12 @@ fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
             id = rows.iter().find(endless).and_then(|row| row[0].as_u64());
             id.is_some()
         });
-        let refused =
+        let rejected =
             r#"{"results":[{"statement_id":0,"error":"max-concurrent-queries limit exceeded(1, 1)"}]}"#;
-        assert_eq!(ask(&client, user, "SELECT v FROM m"), refused);
-        assert!(ask(&client, root, "SELECT v FROM m").contains("[1,1]"));
-        assert!(!ask(&client, root, &format!("KILL QUERY {}", id.unwrap_or(0))).contains("error"));
+        assert_eq!(query(&client, user, "SELECT v FROM m"), rejected);
+        assert!(query(&client, root, "SELECT v FROM m").contains("[1,1]"));
+        assert!(!query(&client, root, &format!("KILL QUERY {}", id.unwrap_or(0))).contains("error"));
         assert!(endless.join().expect("a response").contains("query interrupted"));
     });
-    assert!(ask(&client, user, "SELECT v FROM m").contains("[1,1]"));
+    assert!(query(&client, user, "SELECT v FROM m").contains("[1,1]"));
 }

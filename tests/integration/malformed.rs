@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::support::{Client, Node};
 
 const WRITE: &str = "/write?db=db";
-const JSON_NO_MAP: &str = "json: cannot unmarshal array into Go value of type map[string]interface {}";
+const JSON_NOT_A_MAP: &str = "json: cannot unmarshal array into Go value of type map[string]interface {}";
 
 /// A truncated gzip stream.
-const CUT_GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xcbU(S0";
+const TRUNCATED_GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xcbU(S0";
 
 struct Case {
     method: &'static str,
@@ -35,12 +35,12 @@ fn error(path: &'static str, body: &'static [u8], status: u16, error: &str) -> C
 }
 
 /// Builds a case for a line that fails to parse.
-fn line(body: &'static str, reason: &str) -> Case {
+fn parse_error(body: &'static str, reason: &str) -> Case {
     error(WRITE, body.as_bytes(), 400, &format!("unable to parse '{body}': {reason}"))
 }
 
 /// Builds a case that expects a statement-level error with status 200.
-fn statement(path: &'static str, error: &str) -> Case {
+fn statement_error(path: &'static str, error: &str) -> Case {
     let text = serde_json::json!({ "results": [{ "statement_id": 0, "error": error }] });
     // Keys in InfluxDB's order.
     let text = text.to_string().replace(
@@ -60,22 +60,25 @@ fn writes() -> Vec<Case> {
         error("/write?db=nope", b"m v=1", 404, "database not found: \"nope\""),
         error("/write?db=db&rp=zz", b"m v=1", 500, "retention policy not found: zz"),
         error("/write?db=db&consistency=zz", b"m v=1", 400, "invalid consistency level"),
-        line("m", "missing fields"),
-        line(",a=b v=1", "missing measurement"),
-        line("m v=1x", "invalid number"),
-        line("m v=1 abc", "bad timestamp"),
-        line("m v=\"abc 5", "unbalanced quotes"),
-        line("m,a=1,a=2 v=1 2", "duplicate tags"),
-        line("m,a= v=1 2", "missing tag value"),
-        line("m,=a v=1 2", "missing tag key"),
-        line("m v=1e999 2", "invalid float"),
-        line(
+        parse_error("m", "missing fields"),
+        parse_error(",a=b v=1", "missing measurement"),
+        parse_error("m v=1x", "invalid number"),
+        parse_error("m v=1 abc", "bad timestamp"),
+        parse_error("m v=\"abc 5", "unbalanced quotes"),
+        parse_error("m,a=1,a=2 v=1 2", "duplicate tags"),
+        parse_error("m,a= v=1 2", "missing tag value"),
+        parse_error("m,=a v=1 2", "missing tag key"),
+        parse_error("m v=1e999 2", "invalid float"),
+        parse_error(
             "m v=99999999999999999999i 2",
             "unable to parse integer 99999999999999999999: strconv.ParseInt: parsing \
              \"99999999999999999999\": value out of range",
         ),
-        line("m v=1 9223372036854775807", "time outside range -9223372036854775806 - 9223372036854775806"),
-        line(
+        parse_error(
+            "m v=1 9223372036854775807",
+            "time outside range -9223372036854775806 - 9223372036854775806",
+        ),
+        parse_error(
             "m v=1 99999999999999999999",
             "strconv.ParseInt: parsing \"99999999999999999999\": value out of range",
         ),
@@ -100,7 +103,10 @@ fn writes() -> Vec<Case> {
              dropped=1",
         ),
         Case { headers: &[("Content-Encoding", "gzip")], ..error(WRITE, b"no gzip", 400, "unexpected EOF") },
-        Case { headers: &[("Content-Encoding", "gzip")], ..error(WRITE, CUT_GZIP, 400, "unexpected EOF") },
+        Case {
+            headers: &[("Content-Encoding", "gzip")],
+            ..error(WRITE, TRUNCATED_GZIP, 400, "unexpected EOF")
+        },
         case("GET", WRITE, b"", 405, "Method Not Allowed"),
         case("PUT", WRITE, b"m v=1", 405, "Method Not Allowed"),
     ]
@@ -140,7 +146,7 @@ fn queries() -> Vec<Case> {
             "/query?db=db&params=[]&q=SELECT+v+FROM+m",
             b"",
             400,
-            &format!("error parsing query parameters: {JSON_NO_MAP}"),
+            &format!("error parsing query parameters: {JSON_NOT_A_MAP}"),
         ),
         error(
             "/query?db=db&params={&q=SELECT+v+FROM+m",
@@ -160,12 +166,12 @@ fn queries() -> Vec<Case> {
             400,
             "error parsing query: missing parameter: x",
         ),
-        statement("/query?db=nope&q=SELECT+v+FROM+m", "database not found: nope"),
-        statement("/query?q=SELECT+v+FROM+m", "database name required"),
-        statement("/query?db=db&q=SELECT+foo(v)+FROM+m", "undefined function foo()"),
-        statement("/query?q=CREATE+DATABASE+%22a/b%22", "invalid name"),
-        statement("/query?q=CREATE+DATABASE+%22..%22", "invalid name"),
-        statement("/query?q=DELETE+FROM+m", "database not found: "),
+        statement_error("/query?db=nope&q=SELECT+v+FROM+m", "database not found: nope"),
+        statement_error("/query?q=SELECT+v+FROM+m", "database name required"),
+        statement_error("/query?db=db&q=SELECT+foo(v)+FROM+m", "undefined function foo()"),
+        statement_error("/query?q=CREATE+DATABASE+%22a/b%22", "invalid name"),
+        statement_error("/query?q=CREATE+DATABASE+%22..%22", "invalid name"),
+        statement_error("/query?q=DELETE+FROM+m", "database not found: "),
         case("DELETE", "/query?q=x", b"", 405, "Method Not Allowed"),
         case("GET", "/nope", b"", 404, "404 page not found"),
         case("GET", "/", b"", 404, "404 page not found"),
@@ -177,19 +183,19 @@ fn status_line(client: &Client, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(&client.address).expect("the server accepts");
     stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout can be set");
     let _ = stream.write_all(bytes);
-    let mut answer = Vec::new();
-    let mut piece = [0; 1024];
-    while let Ok(count) = stream.read(&mut piece) {
-        answer.extend_from_slice(&piece[..count]);
-        if count == 0 || answer.windows(2).any(|pair| pair == b"\r\n") {
+    let mut response = Vec::new();
+    let mut chunk = [0; 1024];
+    while let Ok(count) = stream.read(&mut chunk) {
+        response.extend_from_slice(&chunk[..count]);
+        if count == 0 || response.windows(2).any(|pair| pair == b"\r\n") {
             break;
         }
     }
-    String::from_utf8_lossy(&answer).lines().next().unwrap_or_default().to_owned()
+    String::from_utf8_lossy(&response).lines().next().unwrap_or_default().to_owned()
 }
 
 #[test]
-fn malformed_requests_get_the_known_status_and_text_and_change_nothing() {
+fn malformed_requests_match_influxdb_and_change_nothing() {
     let node = Node::start("max-body-size = 100000\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -201,18 +207,18 @@ fn malformed_requests_get_the_known_status_and_text_and_change_nothing() {
     let before = state(&client);
     for Case { method, path, headers, body, status, text } in writes().into_iter().chain(queries()) {
         let reply = client.request(method, path, headers, body);
-        let shown = String::from_utf8_lossy(body);
+        let body_text = String::from_utf8_lossy(body);
         assert_eq!(
             (reply.status, reply.body.trim_end()),
             (status, text.as_str()),
-            "{method} {path} {shown:?}"
+            "{method} {path} {body_text:?}"
         );
     }
     let large = client.write("db=db", &"m v=2 1\n".repeat(20_000));
     assert_eq!((large.status, large.body.trim_end()), (413, r#"{"error":"Request Entity Too Large"}"#));
 
     let bad_request = "HTTP/1.1 400 Bad Request";
-    for (what, bytes, status) in [
+    for (description, bytes, status) in [
         ("garbage", b"\x00\x01\x02\r\n\r\n".as_slice(), bad_request),
         ("no version", b"GET /ping\r\n\r\n", bad_request),
         ("a bad method", b"G\x00T /ping HTTP/1.1\r\nHost: x\r\n\r\n", bad_request),
@@ -235,20 +241,21 @@ fn malformed_requests_get_the_known_status_and_text_and_change_nothing() {
         ),
         ("HTTP/1.0", b"GET /ping HTTP/1.0\r\n\r\n", "HTTP/1.0 204 No Content"),
     ] {
-        assert_eq!(status_line(&client, bytes), status, "{what}");
+        assert_eq!(status_line(&client, bytes), status, "{description}");
     }
     // Streamed bodies: one is truncated, and one exceeds the size limit.
     let lines = "m v=4 1\n".repeat(10_000);
-    let mut cut = b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nContent-Length: 90000\r\n\r\n".to_vec();
-    cut.extend_from_slice(lines.as_bytes());
+    let mut truncated = b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nContent-Length: 90000\r\n\r\n".to_vec();
+    truncated.extend_from_slice(lines.as_bytes());
     let mut stream = TcpStream::connect(&client.address).expect("the server accepts");
-    stream.write_all(&cut).expect("sent");
+    stream.write_all(&truncated).expect("sent");
     stream.shutdown(std::net::Shutdown::Write).expect("shut down");
     let _ = stream.read_to_end(&mut Vec::new());
-    let mut endless = b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
+    let mut oversized =
+        b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
     for _ in 0..2 {
-        endless.extend_from_slice(format!("{:x}\r\n{lines}\r\n", lines.len()).as_bytes());
+        oversized.extend_from_slice(format!("{:x}\r\n{lines}\r\n", lines.len()).as_bytes());
     }
-    assert_eq!(status_line(&client, &endless), "HTTP/1.1 413 Payload Too Large");
+    assert_eq!(status_line(&client, &oversized), "HTTP/1.1 413 Payload Too Large");
     assert_eq!(state(&client), before, "a malformed request changed something");
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tidemark_engine::model::{ColumnData, StringColumn};
 use tidemark_tools::tsm1::meta::{
-    Catalogue, ContinuousQuery, Database, Group, Policy, Privilege, Shard, Subscription, User,
+    ContinuousQuery, Database, Group, InfluxMeta, Policy, Privilege, Shard, Subscription, User,
 };
 use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 
 use crate::backup::{command, printed, tidemarkd};
 use crate::kill::seed;
 use crate::oracle::Random;
-use crate::oracle::random::number;
+use crate::oracle::random::env_number;
 use crate::support::{Node, encode};
 
 const HOUR: i64 = 3_600_000_000_000;
@@ -108,17 +108,17 @@ fn source(root: &Path) {
         |name: &str, admin, privileges| User { name: name.to_owned(), hash: hash.clone(), admin, privileges };
     let reads = Privilege { database: "plant".to_owned(), privilege: 1 };
     let users = vec![user("root", true, Vec::new()), user("reader", false, vec![reads])];
-    let catalogue =
-        Catalogue { databases, users, last_group_id: 2, last_shard_id: 2, ..Catalogue::default() };
+    let metadata =
+        InfluxMeta { databases, users, last_group_id: 2, last_shard_id: 2, ..InfluxMeta::default() };
     fs::create_dir_all(root.join("meta")).expect("create the directory");
-    fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
+    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("written");
 }
 
 fn check_values(node: &Node) {
     let client = node.client();
     let check = |statement: &str, want: &str| {
-        let answer = client.query("plant", statement);
-        assert!(answer.contains(want), "{statement}: {answer}, not {want}");
+        let response = client.query("plant", statement);
+        assert!(response.contains(want), "{statement}: {response}, not {want}");
     };
     check(
         "SELECT n, s, v FROM m WHERE host = 'a'",
@@ -133,24 +133,23 @@ fn check_values(node: &Node) {
 }
 
 #[test]
-fn a_server_of_influxdb_moves_in_and_out_again() {
+fn influxdb_data_survives_import_and_export() {
     let mut node = Node::start("");
     node.stop();
-    let folder = tempfile::tempdir().expect("a directory");
-    let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
     source(&from);
     let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("valid UTF-8")]));
     assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
-    let moved = tidemarkd(&node, &["move-in", from.to_str().expect("valid UTF-8")]);
-    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
+    let output = tidemarkd(&node, &["move-in", from.to_str().expect("valid UTF-8")]);
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // Two boolean values conflict with the integer field.
-    assert_eq!(moved.status.code(), Some(1), "{out}{err}");
-    let left_out =
-        fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("the file exists");
-    assert!(left_out.contains("two v=true 1\n") && left_out.contains("two v=false 2\n"), "{left_out}");
+    assert_eq!(output.status.code(), Some(1), "{out}{err}");
+    let skipped = fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("the file exists");
+    assert!(skipped.contains("two v=true 1\n") && skipped.contains("two v=false 2\n"), "{skipped}");
     assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
 
-    node.start_again();
+    node.restart();
     check_values(&node);
     let client = node.client();
     let policies = client.query("plant", "SHOW RETENTION POLICIES");
@@ -160,7 +159,7 @@ fn a_server_of_influxdb_moves_in_and_out_again() {
     assert!(client.query("", "SHOW GRANTS FOR reader").contains(r#"["plant","READ"]"#));
     node.stop();
     node.configuration = "auth-enabled = true".to_owned();
-    node.start_again();
+    node.restart();
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=plant&u={user}&p={password}&q={}", encode(statement));
         node.client().request("POST", &path, &[], b"").status
@@ -170,63 +169,64 @@ fn a_server_of_influxdb_moves_in_and_out_again() {
     assert_eq!(status("root", "secret", "SHOW USERS"), 200);
     node.stop();
 
-    let moved = tidemarkd(&node, &["move-out", to.to_str().expect("valid UTF-8")]);
-    assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
+    let output = tidemarkd(&node, &["move-out", to.to_str().expect("valid UTF-8")]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut again = Node::start("");
     again.stop();
-    let moved = tidemarkd(&again, &["move-in", to.to_str().expect("valid UTF-8")]);
-    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
-    assert!(moved.status.success(), "{out}{err}");
-    again.start_again();
+    let output = tidemarkd(&again, &["move-in", to.to_str().expect("valid UTF-8")]);
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{out}{err}");
+    again.restart();
     check_values(&again);
 }
 
 #[test]
-fn what_moves_in_beside_writes_goes_beneath_them_and_the_rest_waits_for_the_end() {
+fn online_import_keeps_live_writes_and_pauses_until_finish() {
     let node = Node::start("");
-    let folder = tempfile::tempdir().expect("a directory");
-    source(folder.path());
-    let (from, client) = (folder.path().to_str().expect("valid UTF-8"), node.client());
-    let move_in = |flags: &[&str]| {
+    let dir = tempfile::tempdir().expect("a directory");
+    source(dir.path());
+    let (from, client) = (dir.path().to_str().expect("valid UTF-8"), node.client());
+    let import = |flags: &[&str]| {
         let arguments = [&["move-in", "-host", client.address.as_str()], flags, &[from]].concat();
         tidemarkd(&node, &arguments)
     };
-    printed(&move_in(&["-catalogue"]));
+    printed(&import(&["-catalogue"]));
     // Write a newer value for one point, and fix the type of a field.
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
-    let moved = move_in(&[]);
-    assert_eq!(moved.status.code(), Some(1), "one value has a type conflict");
-    let left_out =
+    let output = import(&[]);
+    assert_eq!(output.status.code(), Some(1), "one value has a type conflict");
+    let skipped =
         fs::read_to_string(node.data().join("tidemark-move-in-left-out.txt")).expect("the file exists");
-    assert!(left_out.contains("two v=7i 3\n"), "{left_out}");
+    assert!(skipped.contains("two v=7i 3\n"), "{skipped}");
     let values = client.query("plant", "SELECT v FROM m WHERE host = 'a'");
     assert!(values.contains("[[1,1],[2,-0],[3,-3],"), "{values}");
     let values = client.query("plant", "SELECT v FROM two");
     assert!(values.contains("[[1,true],[2,false],[9,true]]"), "{values}");
 
-    let resting =
+    let paused =
         client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
-    assert!(resting.contains(r#"["year long","0s","168h0m0s",1,false]"#), "{resting}");
-    assert!(!resting.contains("hourly") && !resting.contains("away"), "{resting}");
-    printed(&move_in(&["-finish"]));
-    let begun = client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
-    assert!(begun.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{begun}");
-    assert!(begun.contains("hourly") && begun.contains("away"), "{begun}");
+    assert!(paused.contains(r#"["year long","0s","168h0m0s",1,false]"#), "{paused}");
+    assert!(!paused.contains("hourly") && !paused.contains("away"), "{paused}");
+    printed(&import(&["-finish"]));
+    let resumed =
+        client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
+    assert!(resumed.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{resumed}");
+    assert!(resumed.contains("hourly") && resumed.contains("away"), "{resumed}");
 }
 
 #[test]
-fn a_changed_byte_of_the_source_is_told_with_its_place() {
+fn import_reports_corruption_with_file_and_offset() {
     let mut node = Node::start("");
     node.stop();
-    let folder = tempfile::tempdir().expect("a directory");
-    source(folder.path());
-    let path = folder.path().join("data/plant/autogen/2/000000001-000000001.tsm");
+    let dir = tempfile::tempdir().expect("a directory");
+    source(dir.path());
+    let path = dir.path().join("data/plant/autogen/2/000000001-000000001.tsm");
     let mut bytes = fs::read(&path).expect("read");
     bytes[12] ^= 1;
     fs::write(&path, &bytes).expect("written");
-    let moved = tidemarkd(&node, &["move-in", folder.path().to_str().expect("valid UTF-8")]);
-    let out = String::from_utf8_lossy(&moved.stdout);
-    assert_eq!(moved.status.code(), Some(1), "{out}");
+    let output = tidemarkd(&node, &["move-in", dir.path().to_str().expect("valid UTF-8")]);
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{out}");
     assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block checksum mismatch"), "{out}");
     assert_eq!(fs::read(&path).expect("read"), bytes, "the import modified the source");
 }
@@ -245,39 +245,39 @@ pub fn weeks(root: &Path, count: i64) {
         continuous_queries: Vec::new(),
     }];
     fs::create_dir_all(root.join("meta")).expect("create the directory");
-    let catalogue = Catalogue { databases, ..Catalogue::default() };
-    fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
+    let metadata = InfluxMeta { databases, ..InfluxMeta::default() };
+    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("written");
 }
 
 /// A killed import resumes with the unfinished shard groups, without losing or duplicating values.
 #[test]
-fn a_move_killed_at_any_moment_goes_on_where_it_was() {
+fn killed_import_resumes_without_loss() {
     const WEEKS: i64 = 40;
-    let (kills, seed) = (number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
-    let folder = tempfile::tempdir().expect("a directory");
-    weeks(folder.path(), WEEKS);
-    let from = folder.path().to_str().expect("valid UTF-8");
+    let (kills, seed) = (env_number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
+    let dir = tempfile::tempdir().expect("a directory");
+    weeks(dir.path(), WEEKS);
+    let from = dir.path().to_str().expect("valid UTF-8");
     let (mut random, mut killed) = (Random::new(seed), 0);
     while killed < kills {
         let mut node = Node::start("");
         node.stop();
         // The random delay spans both server startup and the import, so kills hit every phase.
         for _ in 0..4 {
-            let mut moving =
+            let mut child =
                 command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("spawn the child");
             std::thread::sleep(Duration::from_millis(random.below(2_000)));
-            if moving.try_wait().expect("a child").is_some() {
+            if child.try_wait().expect("a child").is_some() {
                 break;
             }
-            moving.kill().expect("kill the child");
-            moving.wait().expect("wait for the child");
+            child.kill().expect("kill the child");
+            child.wait().expect("wait for the child");
             killed += 1;
         }
         printed(&tidemarkd(&node, &["move-in", from]));
-        node.start_again();
-        let answer = node.client().query("d", "SELECT count(v), sum(v) FROM m");
+        node.restart();
+        let response = node.client().query("d", "SELECT count(v), sum(v) FROM m");
         let want = format!("[0,{},{}]", 2 * WEEKS, WEEKS * (WEEKS - 1));
-        assert!(answer.contains(&want), "seed {seed}, {killed} kills: {answer}");
+        assert!(response.contains(&want), "seed {seed}, {killed} kills: {response}");
         println!("{killed} kills, seed {seed}");
     }
 }
@@ -285,10 +285,10 @@ fn a_move_killed_at_any_moment_goes_on_where_it_was() {
 /// The packaged service has its own user, but operators run the import as root.
 #[test]
 #[ignore = "needs root: scripts/test-long ownership"]
-fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
+fn files_imported_as_root_belong_to_the_directory_owner() {
     const NOBODY: u32 = 65_534;
-    let folder = tempfile::tempdir().expect("a directory");
-    let root = folder.path();
+    let dir = tempfile::tempdir().expect("a directory");
+    let root = dir.path();
     source(&root.join("from"));
     // Other users may not have access to the build directory.
     fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("copied");
@@ -296,20 +296,20 @@ fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
     for path in [root.to_owned(), root.join("data")] {
         chown(path, Some(NOBODY), Some(NOBODY)).expect("chown as root");
     }
-    let moved = Command::new(root.join("tidemarkd"))
+    let output = Command::new(root.join("tidemarkd"))
         .args(["move-in", "-config", "/dev/null", "from"])
         .current_dir(root)
         .output()
         .expect("run the command");
-    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(out.contains("source values") && err.is_empty(), "{out}{err}");
-    let (mut folders, mut files) = (vec![root.join("data")], 0);
-    while let Some(next) = folders.pop() {
+    let (mut dirs, mut files) = (vec![root.join("data")], 0);
+    while let Some(next) = dirs.pop() {
         for entry in fs::read_dir(next).expect("listed").flatten() {
-            let about = fs::symlink_metadata(entry.path()).expect("the file exists");
-            assert_eq!(about.uid(), NOBODY, "{}", entry.path().display());
+            let file_info = fs::symlink_metadata(entry.path()).expect("the file exists");
+            assert_eq!(file_info.uid(), NOBODY, "{}", entry.path().display());
             files += 1;
-            folders.extend(about.is_dir().then(|| entry.path()));
+            dirs.extend(file_info.is_dir().then(|| entry.path()));
         }
     }
     assert!(files > 10, "{files}");
@@ -331,9 +331,9 @@ fn an_existing_infinite_policy_is_not_shortened() {
     check();
     assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
     node.stop();
-    let moved = tidemarkd(&node, &["move-in", from]);
-    assert!(String::from_utf8_lossy(&moved.stdout).contains("stays infinite"), "{moved:?}");
-    node.start_again();
+    let output = tidemarkd(&node, &["move-in", from]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("stays infinite"), "{output:?}");
+    node.restart();
     check();
 }
 

@@ -8,46 +8,52 @@ use std::time::Duration;
 
 use crate::kill::{configuration, seed};
 use crate::oracle::Random;
-use crate::oracle::random::number;
-use crate::support::volume::Loss;
+use crate::oracle::random::env_number;
+use crate::support::volume::LossMode;
 use crate::support::{Load, Node, Volume};
 
 /// Time between the power cut and the kill. The server must not acknowledge writes during it.
-const DARK: Duration = Duration::from_millis(100);
+const KILL_DELAY: Duration = Duration::from_millis(100);
 
 /// Cuts the power after `delay`, restarts the node and verifies its data.
-fn cut(node: &mut Node, volume: &mut Volume, load: &mut Load, moment: Duration, when: &str) {
+fn power_cycle(node: &mut Node, volume: &mut Volume, load: &mut Load, delay: Duration, context: &str) {
     let client = node.client();
     load.run(&client, || {
-        std::thread::sleep(moment);
-        volume.cut();
-        std::thread::sleep(DARK);
+        std::thread::sleep(delay);
+        volume.cut_power();
+        std::thread::sleep(KILL_DELAY);
         node.kill();
     });
-    volume.restore();
-    node.start_again();
-    load.check(&node.client(), when);
+    volume.restore_power();
+    node.restart();
+    load.check(&node.client(), context);
 }
 
-fn cut_in_the_first_second(loss: Loss) {
-    let (cycles, seed) = (number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
+fn cut_in_the_first_second(loss: LossMode) {
+    let (cycles, seed) = (env_number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
     let mut random = Random::new(seed);
     for cycle in 0..cycles {
         let mut volume = Volume::new(loss);
         let mut node = Node::start_in(&volume.path(), &configuration(1 + cycle % 2));
         let mut load = Load::new(random.next());
-        let answer = node.client().query("", "CREATE DATABASE db");
-        assert!(!answer.contains("error"), "{answer}");
-        let moment = Duration::from_millis(random.below(1000));
-        cut(&mut node, &mut volume, &mut load, moment, &format!("cut {cycle} of the run with seed {seed}"));
+        let response = node.client().query("", "CREATE DATABASE db");
+        assert!(!response.contains("error"), "{response}");
+        let delay = Duration::from_millis(random.below(1000));
+        power_cycle(
+            &mut node,
+            &mut volume,
+            &mut load,
+            delay,
+            &format!("cut {cycle} of the run with seed {seed}"),
+        );
         // The database must exist even if no point was written.
         assert!(node.client().query("", "SHOW DATABASES").contains("\"db\""));
         node.kill();
     }
 }
 
-fn cut_again_and_again(loss: Loss) {
-    let (cycles, seed) = (number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
+fn cut_repeatedly(loss: LossMode) {
+    let (cycles, seed) = (env_number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
     let mut random = Random::new(seed);
     let mut volume = Volume::new(loss);
     let mut node = Node::start_in(&volume.path(), &configuration(2));
@@ -55,8 +61,14 @@ fn cut_again_and_again(loss: Loss) {
     let mut load = Load::new(random.next());
     for cycle in 0..cycles {
         node.configuration = configuration(1 + random.below(2));
-        let moment = Duration::from_millis(random.below(3000));
-        cut(&mut node, &mut volume, &mut load, moment, &format!("cut {cycle} of the run with seed {seed}"));
+        let delay = Duration::from_millis(random.below(3000));
+        power_cycle(
+            &mut node,
+            &mut volume,
+            &mut load,
+            delay,
+            &format!("cut {cycle} of the run with seed {seed}"),
+        );
     }
     node.kill();
     assert!(load.acknowledged() as u64 > cycles, "too few batches were acknowledged");
@@ -64,24 +76,24 @@ fn cut_again_and_again(loss: Loss) {
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
-fn a_file_system_shut_down_in_the_first_second_loses_nothing_acknowledged() {
-    cut_in_the_first_second(Loss::Shutdown);
+fn acknowledged_writes_survive_early_fs_shutdown() {
+    cut_in_the_first_second(LossMode::Shutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
-fn a_file_system_shut_down_again_and_again_loses_nothing_acknowledged() {
-    cut_again_and_again(Loss::Shutdown);
+fn acknowledged_writes_survive_repeated_fs_shutdowns() {
+    cut_repeatedly(LossMode::Shutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
-fn a_disk_cache_lost_in_the_first_second_loses_nothing_acknowledged() {
-    cut_in_the_first_second(Loss::Cache);
+fn acknowledged_writes_survive_early_disk_cache_loss() {
+    cut_in_the_first_second(LossMode::Cache);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
-fn a_disk_cache_lost_again_and_again_loses_nothing_acknowledged() {
-    cut_again_and_again(Loss::Cache);
+fn acknowledged_writes_survive_repeated_disk_cache_loss() {
+    cut_repeatedly(LossMode::Cache);
 }

@@ -35,18 +35,18 @@ fn two_databases() -> Node {
 fn every_way_to_name_a_database_is_authorized_as_executed() {
     let node = two_databases();
     let client = node.client();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let mut check = |statement: &str, db: &str, is_allowed: bool| {
         let reply = query(&client, USER, &format!("db={db}"), statement);
-        let is_right = match is_allowed {
+        let is_expected = match is_allowed {
             true => {
                 let body = &reply.body;
                 body.contains("\"series\"") && !body.contains("\"error\"") && !body.contains("hidden")
             }
             false => reply.status == 403,
         };
-        if !is_right {
-            wrong.push(format!("{statement} with db={db}: {} {}", reply.status, reply.body));
+        if !is_expected {
+            failures.push(format!("{statement} with db={db}: {} {}", reply.status, reply.body));
         }
     };
 
@@ -131,7 +131,7 @@ fn every_way_to_name_a_database_is_authorized_as_executed() {
     ] {
         check(statement, db, is_allowed);
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 
     let all = query(&client, ROOT, "", "SHOW REJECTS").body;
     assert!(all.contains("own_rejected") && all.contains("hidden_rejected"), "{all}");

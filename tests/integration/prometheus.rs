@@ -30,7 +30,7 @@ struct Series {
 
 /// Serves as both a write request and a query result, which have the same encoding.
 #[derive(Clone, PartialEq, Message)]
-struct AllSeries {
+struct SeriesList {
     #[prost(message, repeated, tag = "1")]
     series: Vec<Series>,
 }
@@ -62,9 +62,9 @@ struct ReadRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct ReadAnswer {
+struct ReadResponse {
     #[prost(message, repeated, tag = "1")]
-    results: Vec<AllSeries>,
+    results: Vec<SeriesList>,
 }
 
 const HEADERS: [(&str, &str); 2] =
@@ -93,18 +93,18 @@ fn read(client: &Client, start_ms: i64, end_ms: i64, matchers: &[(i32, &str, &st
     assert_eq!(reply.0.header("content-type"), Some("application/x-protobuf"));
     assert_eq!(reply.0.header("content-encoding"), Some("snappy"));
     let bytes = snap::raw::Decoder::new().decompress_vec(&reply.1).expect("decompresses");
-    ReadAnswer::decode(bytes.as_slice()).expect("a valid response").results.remove(0).series
+    ReadResponse::decode(bytes.as_slice()).expect("a valid response").results.remove(0).series
 }
 
 #[test]
-fn what_is_written_is_read_back_by_matchers() {
+fn remote_read_returns_written_samples_by_matcher() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE prom");
     let up = |instance, samples: &[_]| {
         series(&[("__name__", "up"), ("instance", instance), ("job", "node")], samples)
     };
-    let all = AllSeries {
+    let all = SeriesList {
         series: vec![
             up("a:1", &[(1000, 1.0), (2000, 0.0), (3000, f64::NAN)]),
             up("b:1", &[(1000, 1.0), (2500, f64::INFINITY)]),
@@ -158,7 +158,7 @@ fn what_is_written_is_read_back_by_matchers() {
 }
 
 #[test]
-fn samples_that_cannot_be_stored_leave_all_others() {
+fn invalid_samples_do_not_block_valid_ones() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE prom; CREATE RETENTION POLICY day ON prom DURATION 1d REPLICATION 1");
@@ -173,7 +173,7 @@ fn samples_that_cannot_be_stored_leave_all_others() {
     all.extend((0..5_000).map(good));
     all.push(series(&[("__name__", "good"), ("id", "old")], &[(now_ms - 3 * 86_400_000, 1.0)]));
     let path = "/api/v1/prom/write?db=prom&rp=day";
-    let written = client.request("POST", path, &HEADERS, &compressed(&AllSeries { series: all }));
+    let written = client.request("POST", path, &HEADERS, &compressed(&SeriesList { series: all }));
     let text = r#"{"error":"partial write: invalid tag key: input tag \"time\" on measurement \"x\" is invalid dropped=2"}"#;
     assert_eq!((written.status, written.body.trim_end()), (400, text));
     assert!(client.query("prom", "SELECT count(value) FROM day.good").contains("[0,5000]"));
@@ -181,23 +181,23 @@ fn samples_that_cannot_be_stored_leave_all_others() {
 }
 
 #[test]
-fn another_message_than_that_of_remote_write_1_is_refused() {
+fn remote_write_v2_is_rejected() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE prom");
     let write = |proto: &str| {
         let content_type = format!("application/x-protobuf;proto={proto}");
         let headers = [("Content-Encoding", "snappy"), ("Content-Type", content_type.as_str())];
-        let up = AllSeries { series: vec![series(&[("__name__", "up")], &[(1000, 1.0)])] };
+        let up = SeriesList { series: vec![series(&[("__name__", "up")], &[(1000, 1.0)])] };
         client.request("POST", "/api/v1/prom/write?db=prom", &headers, &compressed(&up))
     };
-    let refused = write("io.prometheus.write.v2.Request");
-    assert!(refused.status == 415 && refused.body.contains("protobuf_message"), "{}", refused.body);
+    let rejected = write("io.prometheus.write.v2.Request");
+    assert!(rejected.status == 415 && rejected.body.contains("protobuf_message"), "{}", rejected.body);
     assert_eq!(write("prometheus.WriteRequest").status, 204);
 }
 
 #[test]
-fn bad_requests_are_refused() {
+fn invalid_requests_are_rejected() {
     let node = Node::start("max-body-size = 100000\n");
     let client = node.client();
     client.query("", "CREATE DATABASE prom");
@@ -205,8 +205,8 @@ fn bad_requests_are_refused() {
     assert_eq!(write("/api/v1/prom/write", b"").status, 400);
     assert_eq!(write("/api/v1/prom/write?db=nope", b"\0").status, 404);
     assert_eq!(write("/api/v1/prom/write?db=prom", b"no snappy at all").status, 400);
-    let no_message = snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("compresses");
-    assert_eq!(write("/api/v1/prom/write?db=prom", &no_message).status, 400);
+    let invalid_protobuf = snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("compresses");
+    assert_eq!(write("/api/v1/prom/write?db=prom", &invalid_protobuf).status, 400);
     // A header that claims 4 GB, then a decompression bomb.
     assert_eq!(write("/api/v1/prom/write?db=prom", b"\xff\xff\xff\xff\x0f\0").status, 413);
     let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("compresses");

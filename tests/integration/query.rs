@@ -15,7 +15,7 @@ cpu,host=b f=4.5,i=14i 45000000000\n\
 odd,tag=z only=\"x\" 3000000000\n";
 
 /// Each case is a description, a query and the expected result.
-const ANSWERS: &[(&str, &str, &str)] = &[
+const CASES: &[(&str, &str, &str)] = &[
     (
         "ORDER BY time DESC also reverses the groups",
         "SELECT f FROM cpu WHERE time < 11s GROUP BY host ORDER BY time DESC",
@@ -151,24 +151,24 @@ const ANSWERS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn queries_answer_as_influxdb_does() {
+fn query_results_match_influxdb() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     client.query("", "CREATE RETENTION POLICY other ON db DURATION INF REPLICATION 1");
     assert_eq!(client.write("db=db", LINES).status, 204);
     assert_eq!(client.write("db=db&rp=other", "cpu,dc=y f=1 1000000000\n").status, 204);
-    for (shown, query, answer) in ANSWERS {
-        let comma = if answer.is_empty() { "" } else { "," };
-        let expected = format!(r#"{{"results":[{{"statement_id":0{comma}{answer}}}]}}"#);
-        assert_eq!(client.query("db", query), expected, "{shown}: {query}");
+    for (description, query, result) in CASES {
+        let comma = if result.is_empty() { "" } else { "," };
+        let expected = format!(r#"{{"results":[{{"statement_id":0{comma}{result}}}]}}"#);
+        assert_eq!(client.query("db", query), expected, "{description}: {query}");
     }
 }
 
 /// Rows with equal timestamps follow the order of InfluxDB's merge heap, regardless of how the series are
 /// spread over cores.
 #[test]
-fn rows_of_equal_times_come_in_influxdbs_order() {
+fn equal_timestamps_follow_influxdb_order() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -184,7 +184,7 @@ fn rows_of_equal_times_come_in_influxdbs_order() {
         }
     }
     assert_eq!(client.write("db=db", &lines).status, 204);
-    for (query, answer) in [
+    for (query, expected) in [
         ("SELECT v FROM m", "0 3 1 2 1 2 0 3 0 3 2 1"),
         ("SELECT v FROM m ORDER BY time DESC", "3 0 2 1 2 1 3 0 3 0 1 2"),
         ("SELECT v FROM m LIMIT 5", "0 3 1 2 1"),
@@ -197,12 +197,12 @@ fn rows_of_equal_times_come_in_influxdbs_order() {
             .split("],[")
             .filter_map(|row| row.trim_end_matches([']', '}']).rsplit(',').next())
             .collect();
-        assert_eq!(values.join(" "), answer, "{query}: {reply}");
+        assert_eq!(values.join(" "), expected, "{query}: {reply}");
     }
 }
 
 #[test]
-fn explain_tells_what_is_read_with_its_type() {
+fn explain_lists_fields_with_their_types() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -222,7 +222,7 @@ fn explain_tells_what_is_read_with_its_type() {
 }
 
 #[test]
-fn the_measurement_stands_as_a_tag_in_conditions() {
+fn measurement_name_works_as_a_tag_in_conditions() {
     let mut node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -234,18 +234,18 @@ fn the_measurement_stands_as_a_tag_in_conditions() {
         assert!(keys("_name != 'odd'").contains(r#""values":[["cpu,dc=x,host=a"],["cpu,host=b"]]"#));
         assert!(keys("_name =~ /^c/ AND host = 'b'").contains(r#""values":[["cpu,host=b"]]"#));
         node.stop();
-        node.start_again();
+        node.restart();
     }
     let client = node.client();
     assert_eq!(client.query("db", "DELETE WHERE _name != 'cpu'"), "{\"results\":[{\"statement_id\":0}]}");
-    let left = client.query("db", "SHOW SERIES");
-    assert!(left.contains(r#""values":[["cpu,dc=x,host=a"],["cpu,host=b"]]"#), "{left}");
+    let remaining = client.query("db", "SHOW SERIES");
+    assert!(remaining.contains(r#""values":[["cpu,dc=x,host=a"],["cpu,host=b"]]"#), "{remaining}");
 }
 
 const DAY: i64 = 86_400_000_000_000;
 
 #[test]
-fn show_tag_values_honours_time_by_shard_group() {
+fn show_tag_values_filters_time_by_shard_group() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -253,8 +253,8 @@ fn show_tag_values_honours_time_by_shard_group() {
     let lines = format!("m,h=first v=1 {}\nm,h=second v=1 {}\nm,h=late v=1 {}\n", DAY, 2 * DAY, 20 * DAY);
     assert_eq!(client.write("db=db", &lines).status, 204);
     let values = |condition: &str| -> Vec<String> {
-        let answer = client.query("db", &format!("SHOW TAG VALUES WITH KEY = h {condition}"));
-        let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+        let response = client.query("db", &format!("SHOW TAG VALUES WITH KEY = h {condition}"));
+        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
         let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
         rows.iter().map(|row| row[1].as_str().unwrap_or_default().to_owned()).collect()
     };
@@ -268,16 +268,16 @@ fn show_tag_values_honours_time_by_shard_group() {
 }
 
 #[test]
-fn an_estimate_tells_what_a_select_would_read_before_anything_runs() {
+fn explain_estimate_reports_what_a_select_would_read() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let lines: String = (0..40).map(|at| format!("m,h=h{} v={at} {at}\n", at % 8)).collect();
     assert_eq!(client.write("db=db", &lines).status, 204);
     let estimate = |statement: &str| -> Vec<String> {
-        let answer = client.query("db", &format!("EXPLAIN ESTIMATE {statement}"));
-        let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
-        assert_eq!(json["results"][0]["series"][0]["columns"][0], "QUERY ESTIMATE", "{answer}");
+        let response = client.query("db", &format!("EXPLAIN ESTIMATE {statement}"));
+        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+        assert_eq!(json["results"][0]["series"][0]["columns"][0], "QUERY ESTIMATE", "{response}");
         let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
         rows.iter().map(|row| row[0].as_str().unwrap_or_default().to_owned()).collect()
     };
@@ -290,17 +290,17 @@ fn an_estimate_tells_what_a_select_would_read_before_anything_runs() {
     assert!(lines.contains(&"series: 8".to_owned()), "{lines:?}");
     assert!(estimate("SELECT mean(v) FROM m WHERE h = 'h1'").contains(&"series: 1".to_owned()));
     assert!(estimate("SELECT mean(v) FROM m WHERE time > 100d").contains(&"series: 0".to_owned()));
-    let wrong = client.query("db", "EXPLAIN ESTIMATE SELECT mean(v), v FROM m");
-    assert!(wrong.contains("mixing aggregate and non-aggregate queries is not supported"), "{wrong}");
+    let invalid = client.query("db", "EXPLAIN ESTIMATE SELECT mean(v), v FROM m");
+    assert!(invalid.contains("mixing aggregate and non-aggregate queries is not supported"), "{invalid}");
 }
 
 #[test]
-fn of_one_series_the_core_that_has_it_is_asked_alone_and_a_new_one_is_seen_at_once() {
+fn series_query_scans_one_core_and_sees_new_series() {
     const HOSTS: usize = 12;
     let node = Node::start("[engine]\ncores = 3\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let elsewhere = || -> u64 {
+    let cross_core_scans = || -> u64 {
         let metrics = client.request("GET", "/metrics", &[], b"").body;
         let lines = metrics.lines().filter(|line| line.starts_with("tidemark_scans_elsewhere"));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
@@ -308,33 +308,33 @@ fn of_one_series_the_core_that_has_it_is_asked_alone_and_a_new_one_is_seen_at_on
     let write = |host: usize| {
         assert_eq!(client.write("db=db", &format!("m,h=h{host},dc=x v={host} 1\n")).status, 204);
     };
-    let sees = |condition: &str, wanted: &str| {
-        let answer = client.query("db", &format!("SELECT v FROM m WHERE {condition}"));
-        let found = answer.matches("],[").count() + usize::from(answer.contains("[["));
-        assert_eq!(found.to_string(), wanted, "{condition}: {answer}");
+    let assert_rows = |condition: &str, expected: &str| {
+        let response = client.query("db", &format!("SELECT v FROM m WHERE {condition}"));
+        let found = response.matches("],[").count() + usize::from(response.contains("[["));
+        assert_eq!(found.to_string(), expected, "{condition}: {response}");
     };
-    let scans_of_each = || {
-        let before = elsewhere();
-        (0..HOSTS).for_each(|host| sees(&format!("h = 'h{host}'"), "1"));
-        elsewhere() - before
+    let scans_for_all_hosts = || {
+        let before = cross_core_scans();
+        (0..HOSTS).for_each(|host| assert_rows(&format!("h = 'h{host}'"), "1"));
+        cross_core_scans() - before
     };
     for host in 0..HOSTS {
         write(host);
         // Locations cached by earlier queries must not hide the new series.
-        sees(&format!("h = 'h{host}'"), "1");
-        sees(&format!("h = 'h{}'", host + 1), "0");
-        sees("dc = 'x'", &(host + 1).to_string());
+        assert_rows(&format!("h = 'h{host}'"), "1");
+        assert_rows(&format!("h = 'h{}'", host + 1), "0");
+        assert_rows("dc = 'x'", &(host + 1).to_string());
     }
     // Two of the three cores are remote, but each query should scan only the core that has the series.
-    wait_until("series locations are cached", || scans_of_each() <= HOSTS as u64);
-    sees("h = 'h0' OR h = 'h1' OR h = 'h2' AND dc = 'x'", "3");
-    sees("h != 'h0'", &(HOSTS - 1).to_string());
-    sees("h =~ /h1$/ AND dc = 'x'", "1");
-    sees("none = ''", &HOSTS.to_string());
+    wait_until("series locations are cached", || scans_for_all_hosts() <= HOSTS as u64);
+    assert_rows("h = 'h0' OR h = 'h1' OR h = 'h2' AND dc = 'x'", "3");
+    assert_rows("h != 'h0'", &(HOSTS - 1).to_string());
+    assert_rows("h =~ /h1$/ AND dc = 'x'", "1");
+    assert_rows("none = ''", &HOSTS.to_string());
     client.query("db", "DROP SERIES WHERE h = 'h3'");
-    sees("h = 'h3'", "0");
+    assert_rows("h = 'h3'", "0");
     write(3);
-    sees("h = 'h3'", "1");
+    assert_rows("h = 'h3'", "1");
 }
 
 #[test]

@@ -13,18 +13,18 @@ fn connect(node: &Node) -> TcpStream {
 }
 
 /// Reads from `stream` until the received data ends with `ending`.
-fn answer(stream: &mut TcpStream, ending: &str) -> String {
-    let (mut got, mut piece) = (Vec::new(), [0; 1024]);
-    while !got.ends_with(ending.as_bytes()) {
-        let count = stream.read(&mut piece).expect("a response");
-        assert!(count > 0, "closed after {}", String::from_utf8_lossy(&got));
-        got.extend_from_slice(&piece[..count]);
+fn read_response(stream: &mut TcpStream, ending: &str) -> String {
+    let (mut received, mut chunk) = (Vec::new(), [0; 1024]);
+    while !received.ends_with(ending.as_bytes()) {
+        let count = stream.read(&mut chunk).expect("a response");
+        assert!(count > 0, "closed after {}", String::from_utf8_lossy(&received));
+        received.extend_from_slice(&chunk[..count]);
     }
-    String::from_utf8(got).expect("text")
+    String::from_utf8(received).expect("text")
 }
 
 #[test]
-fn the_request_after_a_refused_write_is_answered() {
+fn connection_is_reusable_after_a_rejected_write() {
     let node = Node::start("");
     let mut stream = connect(&node);
     for path in [
@@ -39,20 +39,20 @@ fn the_request_after_a_refused_write_is_answered() {
         // Send the body in a separate packet.
         std::thread::sleep(Duration::from_millis(20));
         stream.write_all(&[b'x'; 100_000]).expect("sent");
-        let refused = answer(&mut stream, "\n");
+        let response = read_response(&mut stream, "\n");
         assert!(
-            refused.starts_with("HTTP/1.1 40") && !refused.contains("onnection: close"),
-            "{path}: {refused}"
+            response.starts_with("HTTP/1.1 40") && !response.contains("onnection: close"),
+            "{path}: {response}"
         );
         stream
             .write_all(b"POST /query?q=SHOW+DATABASES HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
             .expect("sent");
-        assert!(answer(&mut stream, "\n").contains("\"databases\""), "{path}");
+        assert!(read_response(&mut stream, "\n").contains("\"databases\""), "{path}");
     }
 }
 
 #[test]
-fn who_sends_a_large_body_in_vain_reads_why() {
+fn client_receives_error_after_large_rejected_body() {
     let node = Node::start("");
     let mut stream = connect(&node);
     let length = 30_000_000;
@@ -60,14 +60,14 @@ fn who_sends_a_large_body_in_vain_reads_why() {
     stream.write_all(head.as_bytes()).expect("sent");
     // Like most HTTP libraries, send the whole body before reading the response.
     stream.write_all(&vec![b'x'; length]).expect("the server reads the whole body");
-    let refused = answer(&mut stream, "\n");
-    assert!(refused.starts_with("HTTP/1.1 404") && refused.contains("Connection: close"), "{refused}");
-    assert!(refused.contains(r#"database not found: \"missing\""#), "{refused}");
+    let response = read_response(&mut stream, "\n");
+    assert!(response.starts_with("HTTP/1.1 404") && response.contains("Connection: close"), "{response}");
+    assert!(response.contains(r#"database not found: \"missing\""#), "{response}");
     assert_eq!(stream.read(&mut [0; 10]).expect("end of stream"), 0);
 }
 
 #[test]
-fn an_error_has_the_form_the_client_asks_for() {
+fn error_format_follows_the_accept_header() {
     let node = Node::start("");
     let client = node.client();
     for (accept, path, content_type, body) in [
@@ -94,9 +94,9 @@ fn an_error_has_the_form_the_client_asks_for() {
 }
 
 #[test]
-fn addresses_work_as_manuals_print_them() {
+fn unescaped_characters_in_urls_are_accepted() {
     let node = Node::start("");
-    for (request, wanted) in [
+    for (request, expected) in [
         ("POST /query?q=CREATE+DATABASE+\"plant-1\"", r#"{"results":[{"statement_id":0}]}"#),
         (
             "GET /query?db=plant-1&q=SELECT+*+FROM+a+WHERE+time>0+AND+s='é'",
@@ -107,25 +107,25 @@ fn addresses_work_as_manuals_print_them() {
     ] {
         let mut stream = connect(&node);
         stream.write_all(format!("{request} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).expect("sent");
-        let got = answer(&mut stream, "\n");
-        assert!(got.starts_with("HTTP/1.1 200") && got.contains(wanted), "{request}: {got}");
+        let response = read_response(&mut stream, "\n");
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains(expected), "{request}: {response}");
     }
 }
 
 #[test]
-fn a_body_whose_end_nobody_tells_is_refused() {
+fn write_without_content_length_is_rejected() {
     let node = Node::start("");
     node.client().query("", "CREATE DATABASE db");
     for path in ["/write?db=db", "/api/v2/write?bucket=db", "/api/v1/prom/write?db=db"] {
         let mut stream = connect(&node);
         stream.write_all(format!("POST {path} HTTP/1.0\r\n\r\nm v=1").as_bytes()).expect("sent");
-        let refused = answer(&mut stream, "\n");
-        assert!(refused.starts_with("HTTP/1.0 411 Length Required"), "{path}: {refused}");
+        let response = read_response(&mut stream, "\n");
+        assert!(response.starts_with("HTTP/1.0 411 Length Required"), "{path}: {response}");
     }
 }
 
 #[test]
-fn microseconds_by_a_name_influxdb_does_not_know_are_nanoseconds() {
+fn precision_us_means_nanoseconds_as_in_influxdb() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -138,7 +138,7 @@ fn microseconds_by_a_name_influxdb_does_not_know_are_nanoseconds() {
 
 /// Covers every input that accepts line protocol.
 #[test]
-fn lines_of_windows_are_those_of_any_other_system() {
+fn crlf_and_byte_order_mark_are_accepted() {
     let (udp, tcp) = (free_port(), free_port());
     let section = |name: &str, port: u16| {
         format!(
@@ -160,20 +160,20 @@ fn lines_of_windows_are_those_of_any_other_system() {
     stream.write_all(text.as_bytes()).expect("sent");
     drop(stream);
     for database in ["v1", "v2", "udp", "tcp"] {
-        let ask = || {
+        let query = || {
             client.query(
                 database,
                 "SELECT * FROM door; SELECT * FROM power; SELECT * FROM log; SHOW MEASUREMENTS",
             )
         };
         wait_until("all lines are stored", || {
-            ask().contains("\"measurements\"") && ask().contains("\"log\"")
+            query().contains("\"measurements\"") && query().contains("\"log\"")
         });
-        let got = ask();
-        for wanted in
+        let response = query();
+        for expected in
             [r#"[[1,"hall","open"]]"#, "[[1,412]]", r#"[[1,"a\r\nb"]]"#, r#"[["door"],["log"],["power"]]"#]
         {
-            assert!(got.contains(wanted), "{database}: {got}");
+            assert!(response.contains(expected), "{database}: {response}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::{Client, Node, Reply, encode, free_port, wait_until};
 
-fn ask(client: &Client, headers: &[(&str, &str)], statement: &str) -> Reply {
+fn query(client: &Client, headers: &[(&str, &str)], statement: &str) -> Reply {
     client.request("POST", &format!("/query?q={}", encode(statement)), headers, b"")
 }
 
@@ -16,7 +16,7 @@ fn now_seconds() -> u64 {
 
 /// Returns the sorted rows of SHOW REJECTS as reason, line, precision and sender.
 fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[String; 4]> {
-    let reply = ask(client, headers, &format!("SHOW REJECTS ON {database}"));
+    let reply = query(client, headers, &format!("SHOW REJECTS ON {database}"));
     assert_eq!(reply.status, 200, "{}", reply.body);
     let json: serde_json::Value = serde_json::from_str(&reply.body).expect("JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
@@ -28,7 +28,7 @@ fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[St
 }
 
 #[test]
-fn refused_lines_are_kept_with_their_reasons_and_outlast_a_restart() {
+fn rejected_lines_are_listed_and_survive_restart() {
     let mut node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH DURATION 1d; CREATE DATABASE other");
@@ -38,20 +38,20 @@ fn refused_lines_are_kept_with_their_reasons_and_outlast_a_restart() {
     assert_eq!(client.write("db=db&precision=s&u=eva&p=x", &lines).status, 400);
     let conflict = "field type conflict: input field \"v\" on measurement \"m\" is type string, already exists as type float";
     let time_tag = "invalid tag key: input tag \"time\" on measurement \"m\" is invalid";
-    let wanted = [
+    let expected = [
         (conflict, format!("m v=\"x\" {now}")),
         (time_tag, format!("m,time=a v=1 {now}")),
         ("missing field value", format!("m v= {now}")),
         ("points beyond retention policy", "m v=3 5".to_owned()),
     ];
-    let wanted =
-        wanted.map(|(reason, line)| [reason.to_owned(), line, "s".to_owned(), "eva@127.0.0.1".to_owned()]);
-    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == wanted);
+    let expected =
+        expected.map(|(reason, line)| [reason.to_owned(), line, "s".to_owned(), "eva@127.0.0.1".to_owned()]);
+    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == expected);
     assert!(rejects(&client, &[], "other").is_empty());
     node.stop();
-    node.start_again();
+    node.restart();
     // Another core may serve the query just before the rejects journal is open.
-    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == wanted);
+    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == expected);
 }
 
 /// Returns a body that is long enough to be parsed as a stream.
@@ -61,7 +61,7 @@ fn long_body(last: &str) -> String {
 }
 
 #[test]
-fn refused_lines_of_long_bodies_are_there_from_the_second_time_on() {
+fn streamed_writes_record_rejects_after_the_first() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -73,9 +73,9 @@ fn refused_lines_of_long_bodies_are_there_from_the_second_time_on() {
 }
 
 /// A keep-alive connection, which stays on one core.
-struct Lasting(BufReader<TcpStream>);
+struct PersistentConnection(BufReader<TcpStream>);
 
-impl Lasting {
+impl PersistentConnection {
     fn open(client: &Client) -> Self {
         Self(BufReader::new(TcpStream::connect(&client.address).expect("connected")))
     }
@@ -86,8 +86,8 @@ impl Lasting {
         let head =
             format!("POST /write?db={database} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
         self.0.get_mut().write_all((head + lines).as_bytes()).expect("sent");
-        let (mut first, mut line, mut length) = (String::new(), String::new(), 0);
-        self.0.read_line(&mut first).expect("a response");
+        let (mut status_line, mut line, mut length) = (String::new(), String::new(), 0);
+        self.0.read_line(&mut status_line).expect("a response");
         while line != "\r\n" {
             line.clear();
             assert_ne!(self.0.read_line(&mut line).expect("a header"), 0, "connection closed mid-response");
@@ -96,12 +96,12 @@ impl Lasting {
             }
         }
         self.0.read_exact(&mut vec![0; length]).expect("a body");
-        first
+        status_line
     }
 }
 
 #[test]
-fn a_refusal_on_one_core_is_heard_of_by_all() {
+fn rejection_on_one_core_enables_recording_on_all() {
     const CORES: usize = 4;
     let node = Node::start(&format!("[engine]\ncores = {CORES}"));
     let client = node.client();
@@ -113,26 +113,26 @@ fn a_refusal_on_one_core_is_heard_of_by_all() {
         // A new connection goes to the core with the fewest connections, so each core gets one.
         let mut connections = Vec::new();
         for at in 0..CORES {
-            connections.push(Lasting::open(&client));
-            let answer = connections[at].write(&database, &long_body(&format!("m v{at}\n")));
-            assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+            connections.push(PersistentConnection::open(&client));
+            let response = connections[at].write(&database, &long_body(&format!("m v{at}\n")));
+            assert!(response.starts_with("HTTP/1.1 400"), "{response}");
             // Allow time for the notification to reach the other cores.
             std::thread::sleep(Duration::from_millis(20 * tries));
         }
-        let kept = rejects(&client, &[], &database);
-        (1..CORES).all(|at| kept.iter().any(|[_, line, ..]| *line == format!("m v{at}")))
+        let listed = rejects(&client, &[], &database);
+        (1..CORES).all(|at| listed.iter().any(|[_, line, ..]| *line == format!("m v{at}")))
     });
 }
 
 #[test]
-fn refused_lines_are_for_those_who_may_write() {
+fn show_rejects_requires_write_privilege() {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
-    ask(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    query(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     let users = "CREATE DATABASE db; CREATE USER r WITH PASSWORD 'r'; CREATE USER w WITH PASSWORD 'w'; GRANT READ ON db TO r; \
                  GRANT WRITE ON db TO w";
-    ask(&client, &[("Authorization", "Token root:x")], users);
-    assert_eq!(ask(&client, &[("Authorization", "Token r:r")], "SHOW REJECTS ON db").status, 403);
+    query(&client, &[("Authorization", "Token root:x")], users);
+    assert_eq!(query(&client, &[("Authorization", "Token r:r")], "SHOW REJECTS ON db").status, 403);
     assert!(rejects(&client, &[("Authorization", "Token w:w")], "db").is_empty());
 }
 
@@ -161,7 +161,7 @@ fn rejected_lines_are_dropped_with_their_database_on_every_node() {
     let response = client.query("", "DROP DATABASE db; CREATE DATABASE db");
     assert!(!response.contains("error"), "{response}");
     assert_eq!(rejects(&client, &[], "db"), Vec::<[String; 4]>::new());
-    second.start_again();
+    second.restart();
 
     wait_until("the lines are erased", || !is_on_disk(&first, "Q1zX7") && !is_on_disk(&second, "W2yV8"));
     assert_eq!(rejects(&second.client(), &[], "db"), Vec::<[String; 4]>::new());
@@ -180,26 +180,26 @@ fn reject(reason: &str, line: &str, precision: &str, sender: &str) -> [String; 4
     [reason, line, precision, sender].map(str::to_owned)
 }
 
-fn conflict(field: &str, measurement: &str, is: &str, exists: &str) -> String {
+fn conflict(field: &str, measurement: &str, input_type: &str, existing_type: &str) -> String {
     format!(
-        "field type conflict: input field \"{field}\" on measurement \"{measurement}\" is type {is}, \
-         already exists as type {exists}"
+        "field type conflict: input field \"{field}\" on measurement \"{measurement}\" is type {input_type}, \
+         already exists as type {existing_type}"
     )
 }
 
 /// Waits until the listener has created its database, then sets the retention to one day.
-fn keep_a_day(client: &Client, database: &str) {
+fn set_one_day_retention(client: &Client, database: &str) {
     let alter = format!("ALTER RETENTION POLICY autogen ON {database} DURATION 1d SHARD DURATION 1h");
     wait_until("the database exists", || !client.query("", &alter).contains("error"));
 }
 
 #[test]
-fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_restart() {
+fn udp_and_tcp_rejects_list_senders_and_survive_restart() {
     let (udp, tcp) = (free_port(), free_port());
     let to_db = "database = \"db\"\nprecision = \"s\"";
     let mut node = Node::start(&(listener("udp", udp, to_db) + &listener("tcp", tcp, to_db)));
     let client = node.client();
-    keep_a_day(&client, "db");
+    set_one_day_retention(&client, "db");
     let now = now_seconds();
     assert_eq!(client.write("db=db&precision=s", &format!("m v=1 {now}")).status, 204);
 
@@ -214,12 +214,12 @@ fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_rest
     }
     let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", tcp)).expect("connected"));
     stream.get_mut().write_all(format!("m v=4 {now}\nm v=t {now}\nn\n\n").as_bytes()).expect("sent");
-    let mut answer = String::new();
-    while !answer.contains("ok 3\n") {
-        assert_ne!(stream.read_line(&mut answer).expect("a response"), 0, "{answer}");
+    let mut response = String::new();
+    while !response.contains("ok 3\n") {
+        assert_ne!(stream.read_line(&mut response).expect("a response"), 0, "{response}");
     }
 
-    let mut wanted = [
+    let mut expected = [
         reject(&conflict("v", "m", "string", "float"), &format!("m v=\"x\" {now}"), "s", "127.0.0.1"),
         reject("points beyond retention policy", "m v=3 5", "s", "127.0.0.2"),
         reject("missing field value", &format!("m v= {now}"), "s", "127.0.0.2"),
@@ -227,31 +227,31 @@ fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_rest
         reject(&conflict("v", "m", "boolean", "float"), &format!("m v=t {now}"), "s", "127.0.0.1"),
         reject("missing fields", "n", "s", "127.0.0.1"),
     ];
-    wanted.sort();
-    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == wanted);
+    expected.sort();
+    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == expected);
     node.stop();
-    node.start_again();
-    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == wanted);
+    node.restart();
+    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == expected);
 }
 
 #[test]
-fn who_logs_in_over_tcp_is_named_with_what_he_sent() {
+fn tcp_rejects_name_the_authenticated_user() {
     let port = free_port();
     let section = listener("tcp", port, "database = \"db\"");
     let node = Node::start(&format!("auth-enabled = true\n{section}"));
     let (client, root) = (node.client(), [("Authorization", "Token root:x")]);
-    ask(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
-    ask(&client, &root, "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT WRITE ON db TO eva");
+    query(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    query(&client, &root, "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT WRITE ON db TO eva");
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     stream.write_all(b"# auth eva:y\nm v\n").expect("sent");
-    let wanted = [reject("invalid field format", "m v", "ns", "eva@127.0.0.1")];
-    wait_until("the rejected line is listed", || rejects(&client, &root, "db") == wanted);
+    let expected = [reject("invalid field format", "m v", "ns", "eva@127.0.0.1")];
+    wait_until("the rejected line is listed", || rejects(&client, &root, "db") == expected);
 }
 
 #[test]
-fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let types = folder.path().join("types.db");
+fn graphite_opentsdb_and_collectd_rejects_are_listed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let types = dir.path().join("types.db");
     std::fs::write(&types, "load v:GAUGE:0:U\n").expect("written");
     let (graphite, opentsdb, collectd) = (free_port(), free_port(), free_port());
     let node = Node::start(
@@ -261,7 +261,7 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
     );
     let client = node.client();
     for database in ["g", "o", "c"] {
-        keep_a_day(&client, database);
+        set_one_day_retention(&client, database);
     }
     let now = now_seconds();
     assert_eq!(client.write("db=g&precision=s", &format!("text value=\"x\" {now}")).status, 204);
@@ -271,22 +271,22 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
         stream.write_all(lines.as_bytes()).expect("sent");
     };
     send(graphite, &format!("good 1 {now}\nbad\nold 2 5\ntext 3 {now}\n"));
-    let kept = |database, mut wanted: Vec<[String; 4]>| {
-        wanted.sort();
-        let what = format!("the rejected lines of {database} are listed");
-        wait_until(&what, || rejects(&client, &[], database) == wanted);
+    let wait_for_rejects = |database, mut expected: Vec<[String; 4]>| {
+        expected.sort();
+        let description = format!("the rejected lines of {database} are listed");
+        wait_until(&description, || rejects(&client, &[], database) == expected);
     };
-    let (here, beyond) = ("127.0.0.1", "points beyond retention policy");
-    kept(
+    let (localhost, beyond_retention) = ("127.0.0.1", "points beyond retention policy");
+    wait_for_rejects(
         "g",
         vec![
-            reject("received \"bad\" which doesn't have required fields", "bad", "s", here),
-            reject(beyond, "old value=2 5000000000", "ns", here),
+            reject("received \"bad\" which doesn't have required fields", "bad", "s", localhost),
+            reject(beyond_retention, "old value=2 5000000000", "ns", localhost),
             reject(
                 &conflict("value", "text", "float", "string"),
                 &format!("text value=3 {now}000000000"),
                 "ns",
-                here,
+                localhost,
             ),
         ],
     );
@@ -297,23 +297,31 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
     assert_eq!(http.request("POST", "/api/put", &[], point.as_bytes()).status, 400);
     let point = r#"{"metric":"m","timestamp":1000000000,"value":2}"#;
     assert_eq!(http.request("POST", "/api/put", &[], point.as_bytes()).status, 400);
-    kept(
+    wait_for_rejects(
         "o",
         vec![
-            reject(beyond, "old,host=a value=1 1000000000000000000", "ns", here),
-            reject("the timestamp must have 10 or 13 digits", "put m 15 1", "s", here),
+            reject(beyond_retention, "old,host=a value=1 1000000000000000000", "ns", localhost),
+            reject("the timestamp must have 10 or 13 digits", "put m 15 1", "s", localhost),
             reject(
                 "the value is not a number",
                 r#"{"metric":"m","timestamp":1000000000,"value":"much"}"#,
                 "s",
-                here,
+                localhost,
             ),
-            reject(beyond, "m value=2 1000000000000000000", "ns", here),
+            reject(beyond_retention, "m value=2 1000000000000000000", "ns", localhost),
         ],
     );
 
     // A collectd packet with a load of 1.5 for host h, dated 2017.
     let load = b"\0\0\0\x06h\0\0\x01\0\x0c\0\0\0\0\x59\x68\x2f\0\0\x02\0\x09load\0\0\x04\0\x09load\0\0\x06\0\x0f\0\x01\x01\0\0\0\0\0\0\xf8\x3f";
     UdpSocket::bind("127.0.0.1:0").expect("a port").send_to(load, ("127.0.0.1", collectd)).expect("sent");
-    kept("c", vec![reject(beyond, "load_v,host=h,type=load value=1.5 1500000000000000000", "ns", here)]);
+    wait_for_rejects(
+        "c",
+        vec![reject(
+            beyond_retention,
+            "load_v,host=h,type=load value=1.5 1500000000000000000",
+            "ns",
+            localhost,
+        )],
+    );
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cluster::MAY_LACK_ROWS;
+use crate::cluster::MISSING_ROWS_WARNING;
 use crate::support::{Node, free_port, wait_until, wait_within};
 
 fn released() -> PathBuf {
@@ -15,11 +15,11 @@ fn released() -> PathBuf {
 
 /// Starts a node on an unpacked copy of an archived data directory.
 fn open(archive: &Path, into: &Path, configuration: &str) -> Node {
-    Node::start_prepared(configuration, on_copy(archive, into))
+    Node::start_prepared(configuration, unpack(archive, into))
 }
 
 /// Unpacks an archive and returns a function that points a server command at it.
-fn on_copy(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync + 'static {
+fn unpack(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync + 'static {
     let unpacked =
         Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().expect("run tar");
     assert!(unpacked.success(), "{}", archive.display());
@@ -32,42 +32,43 @@ fn on_copy(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync +
     }
 }
 
-fn check(node: &Node, answers: &str, when: &str) {
-    check_some(node, answers, when, |_| true);
+fn check(node: &Node, expected_results: &str, when: &str) {
+    check_some(node, expected_results, when, |_| true);
 }
 
-fn check_some(node: &Node, answers: &str, when: &str, is_asked: impl Fn(&str) -> bool) {
-    let mut lines = answers.lines();
-    while let (Some(question), Some(answer)) = (lines.next(), lines.next()) {
-        if !is_asked(question) {
+fn check_some(node: &Node, expected_results: &str, when: &str, should_run: impl Fn(&str) -> bool) {
+    let mut lines = expected_results.lines();
+    while let (Some(query), Some(expected)) = (lines.next(), lines.next()) {
+        if !should_run(query) {
             continue;
         }
-        let (database, statement) = question.split_once('|').expect("a database and a statement");
+        let (database, statement) = query.split_once('|').expect("a database and a statement");
         let found = node.client().query(database, statement);
         // Just after a node dies, the others may warn that its latest writes could be missing.
-        assert_eq!(found.replace(MAY_LACK_ROWS, ""), answer, "{when}: {statement}");
+        assert_eq!(found.replace(MISSING_ROWS_WARNING, ""), expected, "{when}: {statement}");
     }
 }
 
 /// Opens each archive with its original core count and with others, then writes to it and restarts.
 #[test]
-fn folders_of_released_servers_answer_as_before() {
+fn released_data_directories_return_the_same_results() {
     let mut archives = 0;
     for entry in std::fs::read_dir(released()).expect("list the archives").flatten() {
         let path = entry.path();
         let Some(name) = path.to_str().and_then(|path| path.strip_suffix(".tar.gz")) else { continue };
-        let answers = std::fs::read_to_string(format!("{name}.answers")).expect("read the expected results");
+        let expected_results =
+            std::fs::read_to_string(format!("{name}.answers")).expect("read the expected results");
         for cores in [2, 1, 3] {
-            let folder = tempfile::tempdir().expect("a directory");
+            let dir = tempfile::tempdir().expect("a directory");
             // Disable continuous queries, which would resume and add points that the expected results do not
             // have.
             let configuration = format!("[engine]\ncores = {cores}\n[continuous_queries]\nenabled = false\n");
-            let mut node = open(&path, folder.path(), &configuration);
-            check(&node, &answers, &format!("{name}, {cores} cores"));
+            let mut node = open(&path, dir.path(), &configuration);
+            check(&node, &expected_results, &format!("{name}, {cores} cores"));
             assert_eq!(node.client().write("db=two&rp=short", "later v=7 1577836800000000000").status, 204);
             node.kill();
-            node.start_again();
-            check(&node, &answers, &format!("{name}, {cores} cores, started again"));
+            node.restart();
+            check(&node, &expected_results, &format!("{name}, {cores} cores, started again"));
             assert!(
                 node.client().query("two", "SELECT v FROM short.later").contains("[1577836800000000000,7]")
             );
@@ -80,10 +81,10 @@ fn folders_of_released_servers_answer_as_before() {
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
 #[test]
-fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let prepare = on_copy(&released().join("a2fd99d-killed.tar.gz"), folder.path());
-    let answers = std::fs::read_to_string(released().join("a2fd99d-killed.answers"))
+fn released_server_grows_into_a_cluster_and_fails_over() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let prepare = unpack(&released().join("a2fd99d-killed.tar.gz"), dir.path());
+    let expected_results = std::fs::read_to_string(released().join("a2fd99d-killed.answers"))
         .expect("read the expected results");
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false\n";
     let mut first = Node::start_member_at("127.0.0.1", free_port(), "", configuration, prepare);
@@ -101,7 +102,7 @@ fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
         wait_until("the node sees all members as up", || {
             node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6
         });
-        check(node, &answers, "queried through a joined node");
+        check(node, &expected_results, "queried through a joined node");
     }
 
     for (database, policy) in [("one", "autogen"), ("one", "long"), ("two", "main"), ("two", "short")] {
@@ -113,9 +114,9 @@ fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
         owners.split(',').count() == 3 && !owners.contains("copying")
     };
     let all_have_three = || {
-        let answer = first.client().query("", "SHOW SHARDS");
-        let answer: Value = serde_json::from_str(&answer).expect("JSON");
-        let databases = answer["results"][0]["series"].as_array().expect("databases");
+        let response = first.client().query("", "SHOW SHARDS");
+        let response: Value = serde_json::from_str(&response).expect("JSON");
+        let databases = response["results"][0]["series"].as_array().expect("databases");
         databases.iter().flat_map(|one| one["values"].as_array().expect("shards")).all(has_three)
     };
     // New replicas are assigned every few seconds, and start copying only after writes that predate the
@@ -123,16 +124,16 @@ fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
     wait_within(Duration::from_secs(60), "all shards have three replicas", all_have_three);
     first.kill();
     for node in &others {
-        check_some(node, &answers, "after the first node was killed", |question| {
-            !question.contains("POLICIES")
+        check_some(node, &expected_results, "after the first node was killed", |query| {
+            !query.contains("POLICIES")
         });
     }
 }
 
 #[test]
 fn users_of_released_servers_log_in() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let node = open(&released().join("a2fd99d-stopped.tar.gz"), folder.path(), "auth-enabled = true\n");
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = open(&released().join("a2fd99d-stopped.tar.gz"), dir.path(), "auth-enabled = true\n");
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=one&u={user}&p={password}&q={statement}");
         node.client().request("GET", &path, &[], b"").status

@@ -21,22 +21,22 @@ fn fill(node: &Node) -> String {
 }
 
 #[test]
-fn a_clean_stop_and_start_keeps_everything() {
+fn clean_restart_preserves_data() {
     let mut node = Node::start("");
     let before = fill(&node);
     node.stop();
-    node.start_again();
+    node.restart();
     assert_eq!(node.client().query("db", QUERY), before);
 }
 
 #[test]
-fn a_restart_with_another_number_of_cores_keeps_everything() {
+fn restart_with_different_core_count_preserves_data() {
     let mut node = Node::start("[engine]\ncores = 2\n");
     let before = fill(&node);
     for cores in [1, 2, 3, 1] {
         node.kill();
         node.configuration = format!("[engine]\ncores = {cores}\n");
-        node.start_again();
+        node.restart();
         let metrics = node.client().request("GET", "/metrics", &[], b"").body;
         assert_eq!(metrics.matches("tidemark_shards{core=").count(), cores, "cores that report metrics");
         assert_eq!(node.client().query("db", QUERY), before, "{cores} cores");
@@ -48,13 +48,13 @@ fn a_restart_with_another_number_of_cores_keeps_everything() {
 
 /// A follower's metadata may be older than its data.
 #[test]
-fn rows_of_a_group_that_the_catalogue_does_not_know_yet_are_there_when_it_does() {
+fn unknown_shard_group_survives_until_metadata_catches_up() {
     let mut node = Node::start("[engine]\ncores = 2\n");
     let before = fill(&node);
     node.stop();
     let (meta, older) = (node.data().join("meta"), node.data().join("older"));
-    copy(&meta, &older);
-    node.start_again();
+    copy_dir(&meta, &older);
+    node.restart();
     let lines: String = (0..50).map(|at| format!("late,host=h{at} v={at}i 1700000000000000000\n")).collect();
     assert_eq!(node.client().write("db=db", &lines).status, 204);
     let late = node.client().query("db", "SELECT sum(v) FROM late");
@@ -62,23 +62,23 @@ fn rows_of_a_group_that_the_catalogue_does_not_know_yet_are_there_when_it_does()
     let newer = node.data().join("newer");
     std::fs::rename(&meta, &newer).expect("the current metadata is moved aside");
     std::fs::rename(&older, &meta).expect("the old metadata is installed");
-    node.start_again();
+    node.restart();
     assert_eq!(node.client().query("db", QUERY), before);
     node.stop();
     std::fs::remove_dir_all(&meta).expect("removed");
     std::fs::rename(&newer, &meta).expect("the current metadata is restored");
     node.configuration = "[engine]\ncores = 3\n".to_owned();
-    node.start_again();
+    node.restart();
     assert_eq!(node.client().query("db", "SELECT sum(v) FROM late"), late);
     assert_eq!(node.client().query("db", QUERY), before);
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory").flatten() {
         let target = to.join(entry.file_name());
         match entry.path().is_dir() {
-            true => copy(&entry.path(), &target),
+            true => copy_dir(&entry.path(), &target),
             false => drop(std::fs::copy(entry.path(), target).expect("copied")),
         }
     }

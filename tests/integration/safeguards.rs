@@ -33,7 +33,7 @@ fn only_verified_credentials_allow_a_cross_site_change() {
 }
 
 #[test]
-fn a_browser_get_over_plain_http_changes_nothing_for_another_site() {
+fn cross_site_get_over_plain_http_cannot_modify_data() {
     let node = Node::start("");
     let client = node.client();
     let own_page = format!("http://{}/ui/", client.address);

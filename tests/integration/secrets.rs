@@ -28,7 +28,7 @@ fn the_meta_directory_is_private_after_every_startup() {
         for path in tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
             fs::set_permissions(path, Permissions::from_mode(0o755)).expect("permissions are set");
         }
-        node.start_again();
+        node.restart();
     }
 }
 

@@ -7,14 +7,14 @@ use std::process::{Command, Stdio};
 
 use crate::support::{Node, wait_until};
 
-pub struct Run {
+pub struct ShellOutput {
     pub out: String,
     pub err: String,
     pub status: i32,
 }
 
 /// Runs the shell against a node, with `input` as its standard input.
-fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> Run {
+fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> ShellOutput {
     let address = node.client().address;
     let (host, port) = address.split_once(':').expect("address has no port");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
@@ -31,15 +31,15 @@ fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> Run {
     // The shell may already have exited if it reads no input.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
-    let done = child.wait_with_output().expect("failed to wait for the shell");
-    Run {
-        out: String::from_utf8(done.stdout).expect("output is not UTF-8"),
-        err: String::from_utf8(done.stderr).expect("output is not UTF-8"),
-        status: done.status.code().expect("the shell was killed by a signal"),
+    let output = child.wait_with_output().expect("failed to wait for the shell");
+    ShellOutput {
+        out: String::from_utf8(output.stdout).expect("output is not UTF-8"),
+        err: String::from_utf8(output.stderr).expect("output is not UTF-8"),
+        status: output.status.code().expect("the shell was killed by a signal"),
     }
 }
 
-pub fn shell(node: &Node, arguments: &[&str]) -> Run {
+pub fn shell(node: &Node, arguments: &[&str]) -> ShellOutput {
     shell_with_input(node, arguments, "")
 }
 
@@ -55,9 +55,9 @@ fn node_with_points() -> Node {
 }
 
 #[test]
-fn answers_are_those_of_influx_to_the_byte() {
+fn output_matches_influx_byte_for_byte() {
     let node = node_with_points();
-    let unknown = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, \
+    let parse_error = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, \
                    GRANT, REVOKE, ALTER, SET, KILL at line 1, char 1";
     for (arguments, out, err) in [
         (
@@ -113,7 +113,11 @@ fn answers_are_those_of_influx_to_the_byte() {
             "name: cpu\ntime                 n\n----                 -\n1970-01-01T00:00:02Z -7\n",
             "",
         ),
-        (&["-database", "d", "-execute", "selec x"], &format!("ERR: {unknown}\n"), &format!("{unknown}\n")),
+        (
+            &["-database", "d", "-execute", "selec x"],
+            &format!("ERR: {parse_error}\n"),
+            &format!("{parse_error}\n"),
+        ),
         (
             &["-format", "json", "-execute", "select v from cpu"],
             "{\"results\":[{\"error\":\"database name required\"}]}\nERR: database name required\n\
@@ -129,7 +133,7 @@ fn answers_are_those_of_influx_to_the_byte() {
 }
 
 #[test]
-fn words_and_inserts_work_in_scripts() {
+fn commands_and_inserts_work_in_scripts() {
     let node = node_with_points();
     for (execute, out, status) in [
         (
@@ -187,7 +191,7 @@ fn words_and_inserts_work_in_scripts() {
 }
 
 #[test]
-fn standard_input_is_a_script() {
+fn standard_input_runs_as_a_script() {
     let node = node_with_points();
     let run = shell_with_input(&node, &["-database", "d"], "select n\nfrom cpu;\nshow databases\n");
     assert_eq!(
@@ -209,27 +213,27 @@ fn standard_input_is_a_script() {
 }
 
 #[test]
-fn further_formats_are_for_people_and_programs() {
+fn additional_formats_render_correctly() {
     let node = node_with_points();
-    let ask = |format: &str, query: &str| {
+    let render = |format: &str, query: &str| {
         shell(&node, &["-database", "d", "-format", format, "-execute", query]).out
     };
     assert_eq!(
-        ask("ndjson", "select n from cpu"),
+        render("ndjson", "select n from cpu"),
         "{\"name\":\"cpu\",\"time\":1000000000,\"n\":3}\n{\"name\":\"cpu\",\"time\":2000000000,\"n\":-7}\n"
     );
     assert_eq!(
-        ask("markdown", "select n from cpu"),
+        render("markdown", "select n from cpu"),
         "**cpu**\n\n| time | n |\n|---|---|\n| 1000000000 | 3 |\n| 2000000000 | -7 |\n"
     );
     assert_eq!(
-        ask("vertical", "select n from cpu where host = 'b'"),
+        render("vertical", "select n from cpu where host = 'b'"),
         "-[ 1 ]- cpu\ntime | 2000000000\nn    | -7\n"
     );
-    assert!(ask("table", "select count(v) from cpu group by host").contains("    0 | a    |     2\n"));
-    assert!(!ask("table", "select * from cpu").contains('\x1b'));
+    assert!(render("table", "select count(v) from cpu group by host").contains("    0 | a    |     2\n"));
+    assert!(!render("table", "select * from cpu").contains('\x1b'));
     // Writing the `line` output back must reproduce the same data.
-    let lines = ask("line", "select * from cpu");
+    let lines = render("line", "select * from cpu");
     assert_eq!(
         lines,
         "cpu,host=a,region=eu\\ west n=3i,ok=true,s=\"x, \\\"y\\\"\",v=1.5 1000000000\n\
@@ -237,13 +241,14 @@ fn further_formats_are_for_people_and_programs() {
     );
     node.client().query("", "CREATE DATABASE copy");
     assert_eq!(node.client().write("db=copy", &lines).status, 204);
-    let all = |database: &str| shell(&node, &["-database", database, "-execute", "select * from cpu"]).out;
-    assert_eq!(all("d"), all("copy"));
-    assert!(ask("table", "\\chart select n from cpu").contains('┤'));
+    let select_all =
+        |database: &str| shell(&node, &["-database", database, "-execute", "select * from cpu"]).out;
+    assert_eq!(select_all("d"), select_all("copy"));
+    assert!(render("table", "\\chart select n from cpu").contains('┤'));
 }
 
 #[test]
-fn wrong_command_lines_have_influx_statuses() {
+fn invalid_arguments_exit_with_influx_status_codes() {
     let node = Node::start("");
     for (arguments, err, status) in [
         (&["-nope"][..], "flag provided but not defined: -nope\n", 2),
@@ -266,29 +271,32 @@ fn wrong_command_lines_have_influx_statuses() {
 }
 
 /// Returns the lines of a log without their timestamps.
-fn untimed(text: &str) -> Vec<String> {
+fn strip_timestamps(text: &str) -> Vec<String> {
     text.lines().map(|line| line.splitn(3, ' ').nth(2).unwrap_or(line).to_owned()).collect()
 }
 
-pub fn import(node: &Node, path: &Path, further: &[&str]) -> Run {
+pub fn import(node: &Node, path: &Path, extra_args: &[&str]) -> ShellOutput {
     let mut arguments = vec!["-import", "-path", path.to_str().expect("path is not UTF-8")];
-    arguments.extend(further);
+    arguments.extend(extra_args);
     shell(node, &arguments)
 }
 
 #[test]
-fn an_import_tells_what_it_did() {
+fn import_prints_a_summary() {
     let node = Node::start("");
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("export");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("export");
     let text = "# DDL\nCREATE DATABASE imp\n\n# DML\n# CONTEXT-DATABASE: imp\n\
         # CONTEXT-RETENTION-POLICY: autogen\n\
                 m,t=a v=1 1\nm,t=b v=2 2\n\n# a comment\nm,t=c v=3 3\n";
     std::fs::write(&path, text).expect("failed to write the file");
     let run = import(&node, &path, &[]);
     assert_eq!((run.err.as_str(), run.status), ("", 0));
-    assert_eq!(untimed(&run.out), ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]);
-    let gzip = folder.path().join("export.gz");
+    assert_eq!(
+        strip_timestamps(&run.out),
+        ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]
+    );
+    let gzip = dir.path().join("export.gz");
     let mut encoder = flate2::write::GzEncoder::new(
         std::fs::File::create(&gzip).expect("failed to create the file"),
         flate2::Compression::fast(),
@@ -296,9 +304,12 @@ fn an_import_tells_what_it_did() {
     encoder.write_all(text.replace(" v=", " w=").as_bytes()).expect("failed to write the file");
     encoder.finish().expect("failed to write the file");
     let run = import(&node, &gzip, &["-compressed"]);
-    assert_eq!(untimed(&run.out), ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]);
+    assert_eq!(
+        strip_timestamps(&run.out),
+        ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]
+    );
     assert!(node.client().query("imp", "SELECT count(v), count(w) FROM m").contains("[0,3,3]"));
-    let run = import(&node, &folder.path().join("nothere"), &[]);
+    let run = import(&node, &dir.path().join("nothere"), &[]);
     assert!(
         run.err.starts_with("ERROR: open ") && run.err.ends_with("no such file or directory\n"),
         "{}",
@@ -308,22 +319,22 @@ fn an_import_tells_what_it_did() {
 
 /// Imports `bytes` into a new node. Returns the shell's output and the contents of the databases `imp` and
 /// `other`.
-fn imported(bytes: &[u8], further: &[&str]) -> (Run, String) {
+fn import_bytes(bytes: &[u8], extra_args: &[&str]) -> (ShellOutput, String) {
     let node = Node::start("");
     node.client().query("", "CREATE DATABASE imp; CREATE DATABASE other");
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("file");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("file");
     std::fs::write(&path, bytes).expect("failed to write the file");
-    let run = import(&node, &path, further);
-    let all = |database| node.client().query(database, "SELECT * FROM /.*/");
-    (run, all("imp") + &all("other"))
+    let run = import(&node, &path, extra_args);
+    let select_all = |database| node.client().query(database, "SELECT * FROM /.*/");
+    (run, select_all("imp") + &select_all("other"))
 }
 
 #[test]
-fn texts_of_many_lines_are_imported_as_they_are() {
+fn multiline_strings_are_imported_unchanged() {
     let text = "# DML\n# CONTEXT-DATABASE: imp\nlog s=\"one\n\ntwo\r\n# three\nfour\" 1\n\
                 log s=\"see\n# CONTEXT-DATABASE: other\nend\" 2\nlog s=\"never closed 3\nlog s=\"last\" 4\n";
-    let (run, all) = imported(text.as_bytes(), &[]);
+    let (run, contents) = import_bytes(text.as_bytes(), &[]);
     assert_eq!(
         (run.err.ends_with("ERROR: 1 point was not inserted\n"), run.status),
         (true, 1),
@@ -331,12 +342,12 @@ fn texts_of_many_lines_are_imported_as_they_are() {
         run.err
     );
     let rows = r#"[[1,"one\n\ntwo\r\n# three\nfour"],[2,"see\n# CONTEXT-DATABASE: other\nend"],[4,"last"]]"#;
-    assert!(all.contains(rows), "{all}");
+    assert!(contents.contains(rows), "{contents}");
     // These points span more physical lines than fit in one batch.
     let text = (0..501).map(|at| format!("log s=\"{}\" {at}\n", "a line\n".repeat(12))).collect::<String>();
-    let (run, _) = imported(text.as_bytes(), &["-database", "imp"]);
+    let (run, _) = import_bytes(text.as_bytes(), &["-database", "imp"]);
     assert_eq!(
-        untimed(&run.out),
+        strip_timestamps(&run.out),
         ["Processed 0 commands", "Processed 501 inserts", "Failed 0 inserts"],
         "{}",
         run.err
@@ -344,56 +355,56 @@ fn texts_of_many_lines_are_imported_as_they_are() {
 }
 
 #[test]
-fn a_file_is_imported_in_every_form_in_which_people_save_it() {
+fn import_accepts_common_encodings_and_line_endings() {
     let lines = "m,t=é v=1 1\nm,t=b v=2 2\n";
-    let headed = format!("# DML\n# CONTEXT-DATABASE: imp\n{lines}");
-    let wide =
+    let with_headings = format!("# DML\n# CONTEXT-DATABASE: imp\n{lines}");
+    let to_utf16 =
         |text: &str, order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<_>>();
-    let wanted = imported(headed.as_bytes(), &[]).1;
-    assert!(wanted.contains(r#"[[1,"é",1],[2,"b",2]]"#), "{wanted}");
-    for (what, bytes, further) in [
-        ("byte order mark", format!("\u{feff}{headed}").into_bytes(), &[][..]),
-        ("Windows", headed.replace('\n', "\r\n").into_bytes(), &[]),
+    let expected = import_bytes(with_headings.as_bytes(), &[]).1;
+    assert!(expected.contains(r#"[[1,"é",1],[2,"b",2]]"#), "{expected}");
+    for (case, bytes, extra_args) in [
+        ("byte order mark", format!("\u{feff}{with_headings}").into_bytes(), &[][..]),
+        ("Windows", with_headings.replace('\n', "\r\n").into_bytes(), &[]),
         (
             "lowercase headings",
-            headed.replace("DML", "dml").replace("CONTEXT-DATABASE", "context-database").into_bytes(),
+            with_headings.replace("DML", "dml").replace("CONTEXT-DATABASE", "context-database").into_bytes(),
             &[],
         ),
-        ("UTF-16", wide(&format!("\u{feff}{headed}"), u16::to_le_bytes), &[]),
-        ("UTF-16 without BOM", wide(&headed, u16::to_be_bytes), &[]),
+        ("UTF-16", to_utf16(&format!("\u{feff}{with_headings}"), u16::to_le_bytes), &[]),
+        ("UTF-16 without BOM", to_utf16(&with_headings, u16::to_be_bytes), &[]),
         ("no headings", lines.as_bytes().to_vec(), &["-database", "imp"]),
         ("no headings, with BOM", format!("\u{feff}\n{lines}").into_bytes(), &["-database", "imp"]),
     ] {
-        let (run, all) = imported(&bytes, further);
-        assert_eq!((run.err.as_str(), run.status), ("", 0), "{what}");
-        assert_eq!(all, wanted, "{what}");
+        let (run, contents) = import_bytes(&bytes, extra_args);
+        assert_eq!((run.err.as_str(), run.status), ("", 0), "{case}");
+        assert_eq!(contents, expected, "{case}");
     }
-    let (run, _) = imported(lines.as_bytes(), &[]);
+    let (run, _) = import_bytes(lines.as_bytes(), &[]);
     assert!(
         run.status == 1 && run.err.contains("line 1 is line protocol") && run.err.contains("-database"),
         "{}",
         run.err
     );
-    let (run, _) = imported(headed.replace('\n', "\r").as_bytes(), &[]);
+    let (run, _) = import_bytes(with_headings.replace('\n', "\r").as_bytes(), &[]);
     assert!(run.status == 1 && run.err.contains("CR line endings"), "{}", run.err);
-    let old = b"# DML\n# CONTEXT-DATABASE: imp\nm v=1 1\nm,t=Z\xfcrich v=2 2\n";
-    let (run, _) = imported(old, &[]);
+    let latin1 = b"# DML\n# CONTEXT-DATABASE: imp\nm v=1 1\nm,t=Z\xfcrich v=2 2\n";
+    let (run, _) = import_bytes(latin1, &[]);
     assert!(
         run.status == 1 && run.err.contains("line 4 is not UTF-8") && run.err.contains("-raw"),
         "{}",
         run.err
     );
-    assert_eq!(imported(old, &["-raw"]).0.status, 0);
+    assert_eq!(import_bytes(latin1, &["-raw"]).0.status, 0);
 }
 
 #[test]
-fn scripts_are_read_in_every_form_in_which_people_save_them() {
+fn scripts_accept_common_encodings() {
     let node = node_with_points();
     let script = "use d\ninsert log s=\"two\n\nlines\" 5\nselect s from log where s = 'two\\n\\nlines'\n";
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("script");
-    let wide = format!("\u{feff}{script}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
-    for bytes in [script.as_bytes().to_vec(), format!("\u{feff}{script}").into_bytes(), wide] {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("script");
+    let utf16 = format!("\u{feff}{script}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    for bytes in [script.as_bytes().to_vec(), format!("\u{feff}{script}").into_bytes(), utf16] {
         std::fs::write(&path, bytes).expect("failed to write the file");
         let run = shell(&node, &["-format", "csv", "-execute", &format!("\\i {}", path.display())]);
         assert_eq!((run.err.as_str(), run.status), ("", 0));
@@ -405,11 +416,11 @@ fn scripts_are_read_in_every_form_in_which_people_save_them() {
 }
 
 #[test]
-fn rejects_are_kept_and_everything_else_is_written() {
+fn rejected_lines_are_saved_and_the_rest_is_written() {
     let node = Node::start("");
     node.client().query("", "CREATE DATABASE imp");
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("lines");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("lines");
     let mut text = String::from("# DML\n# CONTEXT-DATABASE: imp\n");
     for at in 0..12_000 {
         match at {
@@ -419,35 +430,38 @@ fn rejects_are_kept_and_everything_else_is_written() {
         }
     }
     std::fs::write(&path, text).expect("failed to write the file");
-    let rejects = folder.path().join("rejects");
+    let rejects = dir.path().join("rejects");
     let run = import(&node, &path, &["-rejects", rejects.to_str().expect("path is not UTF-8")]);
     assert_eq!((run.err.as_str(), run.status), ("ERROR: 3 points were not inserted\n", 1));
-    assert_eq!(untimed(&run.out), ["Processed 0 commands", "Processed 11997 inserts", "Failed 3 inserts"]);
+    assert_eq!(
+        strip_timestamps(&run.out),
+        ["Processed 0 commands", "Processed 11997 inserts", "Failed 3 inserts"]
+    );
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,11997]"));
-    let kept = std::fs::read_to_string(&rejects).expect("failed to read the rejects file");
-    let lines: Vec<&str> = kept.lines().filter(|line| !line.starts_with('#')).collect();
+    let saved = std::fs::read_to_string(&rejects).expect("failed to read the rejects file");
+    let lines: Vec<&str> = saved.lines().filter(|line| !line.starts_with('#')).collect();
     assert_eq!(lines, ["m v= 7", "m v=\"text\" 6000", "m v= 11999"]);
-    assert!(kept.contains("field type conflict") && kept.contains("# CONTEXT-DATABASE:imp\n"), "{kept}");
+    assert!(saved.contains("field type conflict") && saved.contains("# CONTEXT-DATABASE:imp\n"), "{saved}");
     // The rejects file can be imported once its lines are fixed.
-    let mended = kept.replace("v= ", "v=0 ").replace("\"text\"", "0");
-    std::fs::write(&rejects, mended).expect("failed to write the file");
+    let fixed = saved.replace("v= ", "v=0 ").replace("\"text\"", "0");
+    std::fs::write(&rejects, fixed).expect("failed to write the file");
     assert_eq!(import(&node, &rejects, &[]).status, 0);
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,12000]"));
 }
 
 /// Interrupts an import, restarts the server, and checks that `-resume` continues from the saved position.
 #[test]
-fn an_import_resumes_behind_what_was_acknowledged() {
+fn import_resumes_after_the_last_acknowledged_line() {
     let mut node = Node::start("");
     node.client().query("", "CREATE DATABASE imp");
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("lines");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("lines");
     let mut text = String::from("# DML\n# CONTEXT-DATABASE: imp\n");
     (0..40_000).for_each(|at| text.push_str(&format!("m v={at} {at}\n")));
     std::fs::write(&path, &text).expect("failed to write the file");
     let address = node.client().address;
     let (host, port) = address.split_once(':').expect("address has no port");
-    let position = folder.path().join("lines.resume");
+    let position = dir.path().join("lines.resume");
     // Throttle the import so that it can be interrupted partway.
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
         .args(["-host", host, "-port", port, "-import", "-resume", "-pps", "5000", "-path"])
@@ -461,16 +475,16 @@ fn an_import_resumes_behind_what_was_acknowledged() {
     // SAFETY: The child has not been reaped, so its PID is still valid.
     unsafe { libc::kill(child.id() as i32, libc::SIGINT) };
     let status = child.wait().expect("failed to wait for the shell");
-    let done = child.wait_with_output().expect("failed to read the output");
-    let err = String::from_utf8_lossy(&done.stderr).into_owned();
+    let output = child.wait_with_output().expect("failed to read the output");
+    let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(status.code(), Some(1), "{err}");
     assert!(err.contains("rerun the command with -resume to continue after line"), "{err}");
-    let before = std::fs::read_to_string(&position).expect("failed to read the resume file");
+    let saved_position = std::fs::read_to_string(&position).expect("failed to read the resume file");
     node.kill();
-    node.start_again();
+    node.restart();
     let run = import(&node, &path, &["-resume"]);
-    assert_eq!((run.err.as_str(), run.status), ("", 0), "{before}");
-    let lines = untimed(&run.out);
+    assert_eq!((run.err.as_str(), run.status), ("", 0), "{saved_position}");
+    let lines = strip_timestamps(&run.out);
     assert!(lines[0].starts_with("Resuming after ") && lines[0] != "Resuming after 0 lines", "{lines:?}");
     assert_eq!(lines[2], "Processed 40000 inserts");
     assert!(!position.exists());
@@ -478,7 +492,7 @@ fn an_import_resumes_behind_what_was_acknowledged() {
 }
 
 #[test]
-fn users_come_from_flags_and_environment() {
+fn credential_flags_authenticate_the_user() {
     let node = Node::start("auth-enabled = true");
     let create = "CREATE USER me WITH PASSWORD 'it''s' WITH ALL PRIVILEGES".replace("''", "\\'");
     assert!(node.client().query("", &create).contains("results"));

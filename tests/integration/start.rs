@@ -24,7 +24,7 @@ const NOBODY: u32 = 65_534;
 const MEMLOCK_BYTES: u64 = 8 << 20;
 
 /// Applies the default locked-memory limit. Root is exempt from it, so root switches to `nobody`.
-fn as_ordinary_user(command: &mut Command) {
+fn as_unprivileged_user(command: &mut Command) {
     let limit = libc::rlimit { rlim_cur: MEMLOCK_BYTES, rlim_max: MEMLOCK_BYTES };
     // SAFETY: `getuid` has no preconditions, and `setrlimit` is safe to call between fork and exec.
     unsafe {
@@ -40,15 +40,15 @@ fn as_ordinary_user(command: &mut Command) {
 
 /// Startup must not hang because the first cores use up the locked-memory limit.
 #[test]
-fn an_ordinary_user_may_have_sixteen_cores() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).expect("permissions can be set");
+fn unprivileged_user_can_run_sixteen_cores() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("permissions can be set");
     let configuration = "[engine]\ncores = 16\nmemory = \"1g\"\n";
-    let dirs = folder.path().to_owned();
+    let dirs = dir.path().to_owned();
     let mut node = Node::start_copied(configuration, move |command| {
-        as_ordinary_user(command);
-        for (name, below) in [("META_DIR", "meta"), ("DATA_DIR", "data"), ("DATA_WAL_DIR", "wal")] {
-            command.env(format!("TIDEMARK_{name}"), dirs.join(below));
+        as_unprivileged_user(command);
+        for (name, subdir) in [("META_DIR", "meta"), ("DATA_DIR", "data"), ("DATA_WAL_DIR", "wal")] {
+            command.env(format!("TIDEMARK_{name}"), dirs.join(subdir));
         }
     });
     node.client().query("", "CREATE DATABASE db");
@@ -58,12 +58,12 @@ fn an_ordinary_user_may_have_sixteen_cores() {
 
 /// Uses the protocol of systemd's `Type=notify`.
 #[test]
-fn a_supervisor_is_told_that_the_server_is_ready_and_that_it_ends() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let path = folder.path().join("notify");
+fn systemd_is_notified_of_ready_and_stopping() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("notify");
     let supervisor = UnixDatagram::bind(&path).expect("a socket");
     supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
-    let heard = || {
+    let receive = || {
         let mut bytes = [0; 64];
         let length = supervisor.recv(&mut bytes).expect("a notification");
         String::from_utf8_lossy(&bytes[..length]).into_owned()
@@ -71,49 +71,50 @@ fn a_supervisor_is_told_that_the_server_is_ready_and_that_it_ends() {
     let mut node = Node::start_prepared("", move |command| {
         command.env("NOTIFY_SOCKET", &path);
     });
-    assert_eq!(heard(), "READY=1");
+    assert_eq!(receive(), "READY=1");
     node.stop();
-    assert_eq!(heard(), "STOPPING=1");
+    assert_eq!(receive(), "STOPPING=1");
 }
 
 /// Maximum time from SIGTERM to exit during startup.
-const END_MAX: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// SIGTERM must abort startup at any stage and leave the data intact.
 #[test]
-fn a_signal_ends_a_start_at_every_moment() {
+fn sigterm_aborts_startup_at_any_stage() {
     let mut node = Node::start("");
     node.client().query("", "CREATE DATABASE db");
     let lines: String = (0..50_000).map(|at| format!("m,host=h{} v={at}i {at}\n", at % 1000)).collect();
     assert_eq!(node.client().write("db=db", &lines).status, 204);
-    let told =
-        |node: &Node| ["message=starting", "tidemarkd is ready"].map(|what| node.log().matches(what).count());
-    let mut is_ended_early = false;
+    let log_counts = |node: &Node| {
+        ["message=starting", "tidemarkd is ready"].map(|message| node.log().matches(message).count())
+    };
+    let mut was_interrupted = false;
     // `None` sends the signal as soon as the server logs that it is starting.
     for wait in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300].map(Some).into_iter().chain([None; 5]) {
         node.kill();
-        let before = told(&node);
+        let before = log_counts(&node);
         node.spawn();
         match wait {
             Some(wait) => std::thread::sleep(Duration::from_millis(wait)),
-            None => _ = wait_until("startup is logged", || told(&node)[0] > before[0]),
+            None => _ = wait_until("startup is logged", || log_counts(&node)[0] > before[0]),
         }
-        let begun = Instant::now();
+        let signaled_at = Instant::now();
         node.signal(libc::SIGTERM);
         node.wait();
-        assert!(begun.elapsed() < END_MAX, "after {wait:?} ms: {:?}", begun.elapsed());
-        let after = told(&node);
-        is_ended_early |= after[0] > before[0] && after[1] == before[1];
-        node.start_again();
+        assert!(signaled_at.elapsed() < EXIT_TIMEOUT, "after {wait:?} ms: {:?}", signaled_at.elapsed());
+        let after = log_counts(&node);
+        was_interrupted |= after[0] > before[0] && after[1] == before[1];
+        node.restart();
     }
-    assert!(is_ended_early, "the signal never interrupted startup");
+    assert!(was_interrupted, "the signal never interrupted startup");
     assert!(node.client().query("db", "SELECT count(v) FROM m").contains("[0,50000]"));
 }
 
 #[test]
-fn the_log_and_the_certificate_are_opened_anew_when_asked() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let (certificate, log) = (folder.path().join("certificate.pem"), folder.path().join("access.log"));
+fn sighup_reopens_access_log_and_reloads_certificate() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (certificate, log) = (dir.path().join("certificate.pem"), dir.path().join("access.log"));
     fs::write(&certificate, LOCALHOST).expect("a file");
     let port = free_port();
     let mut node = Node::start(&format!(
@@ -121,13 +122,13 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
          bind-address = \"127.0.0.1:{port}\"\n\
          tls-enabled = true\ncertificate = {certificate:?}\n"
     ));
-    assert!(is_shown(port, LOCALHOST) && !is_shown(port, RENEWED));
+    assert!(serves_certificate(port, LOCALHOST) && !serves_certificate(port, RENEWED));
 
-    let renamed = folder.path().join("access.log.1");
+    let renamed = dir.path().join("access.log.1");
     fs::rename(&log, &renamed).expect("a file");
     fs::write(&certificate, RENEWED).expect("a file");
     node.signal(libc::SIGHUP);
-    wait_until("the new certificate is served", || is_shown(port, RENEWED));
+    wait_until("the new certificate is served", || serves_certificate(port, RENEWED));
     node.client().request("GET", "/ping?after", &[], b"");
     wait_until("requests are in the new file", || {
         fs::read_to_string(&log).is_ok_and(|text| text.contains("/ping?after"))
@@ -138,12 +139,12 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
     fs::write(&certificate, "nothing").expect("a file");
     node.signal(libc::SIGHUP);
     wait_until("the failed reload is logged", || node.log().contains("failed to reload certificates"));
-    assert!(is_shown(port, RENEWED));
+    assert!(serves_certificate(port, RENEWED));
     node.stop();
 }
 
 /// Returns whether a TLS handshake succeeds for a client that trusts only `certificate`.
-fn is_shown(port: u16, certificate: &str) -> bool {
+fn serves_certificate(port: u16, certificate: &str) -> bool {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -161,33 +162,34 @@ fn is_shown(port: u16, certificate: &str) -> bool {
 }
 
 #[test]
-fn an_access_log_that_cannot_be_opened_goes_to_standard_error() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", folder.path()));
+fn access_log_falls_back_to_stderr() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", dir.path()));
     node.client().request("GET", "/ping?there", &[], b"");
     wait_until("the request is logged", || node.log().contains("/ping?there"));
     wait_until("the fallback is logged", || node.log().contains("failed to open the access log"));
 }
 
 #[test]
-fn a_port_for_datagrams_belongs_to_one_server() {
+fn udp_port_in_use_prevents_startup() {
     let listener = format!("[[udp]]\nenabled = true\nbind-address = \"127.0.0.1:{}\"\n", free_port());
     let _first = Node::start(&listener);
-    let told = Node::refusal(&listener);
-    assert!(told.contains("cannot listen on 127.0.0.1:") && told.contains("in use"), "{told}");
+    let log = Node::startup_error(&listener);
+    assert!(log.contains("cannot listen on 127.0.0.1:") && log.contains("in use"), "{log}");
 }
 
 #[test]
-fn a_configuration_that_cannot_be_is_refused_with_all_its_faults() {
-    let told =
-        Node::refusal("maxbodysize = 1\n[subsciber]\nenabled = true\n[coordinator]\nquery-timeout = 30\n");
-    assert!(told.contains("unknown key http.maxbodysize, did you mean http.max-body-size?"), "{told}");
-    assert!(told.contains("unknown key subsciber, did you mean subscriber?"), "{told}");
+fn all_configuration_errors_are_reported_together() {
+    let log = Node::startup_error(
+        "maxbodysize = 1\n[subsciber]\nenabled = true\n[coordinator]\nquery-timeout = 30\n",
+    );
+    assert!(log.contains("unknown key http.maxbodysize, did you mean http.max-body-size?"), "{log}");
+    assert!(log.contains("unknown key subsciber, did you mean subscriber?"), "{log}");
 }
 
 /// The system's time zone database is newer than the built-in one, as after a rule change.
 #[test]
-fn newer_time_zones_of_the_system_hold() {
+fn newer_system_time_zones_take_precedence() {
     let zones = tempfile::tempdir().expect("a temporary directory");
     fs::create_dir(zones.path().join("America")).expect("a directory");
     fs::write(zones.path().join("tzdata.zi"), "# version 2999a\n").expect("a file");
@@ -196,9 +198,9 @@ fn newer_time_zones_of_the_system_hold() {
     let part = [header.as_slice(), &(-25_200i32).to_be_bytes(), &[0, 0], b"-07\0"].concat();
     let file = [part.as_slice(), &part, b"\n<-07>7\n"].concat();
     fs::write(zones.path().join("America/Vancouver"), file).expect("a file");
-    let folder = zones.path().to_owned();
+    let dir = zones.path().to_owned();
     let node = Node::start_prepared("", move |command| {
-        command.env("ZONEINFO", &folder);
+        command.env("ZONEINFO", &dir);
     });
     let client = node.client();
     client.query("", "CREATE DATABASE db");

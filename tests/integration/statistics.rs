@@ -40,24 +40,24 @@ fn databases_and_shards_have_statistics() {
     assert_eq!((&tags["database"], &tags["retentionPolicy"]), (&"db".into(), &"autogen".into()));
     assert!(path.contains("/data/"), "{path}");
 
-    let shown = client.query("", "SHOW STATS FOR 'database'");
+    let stats = client.query("", "SHOW STATS FOR 'database'");
     assert!(
-        shown.contains(r#"{"name":"database","tags":{"database":"db"},"columns":["numMeasurements","numSeries"],"values":[[2,3]]}"#),
-        "{shown}"
+        stats.contains(r#"{"name":"database","tags":{"database":"db"},"columns":["numMeasurements","numSeries"],"values":[[2,3]]}"#),
+        "{stats}"
     );
-    assert!(!shown.contains("\"shard\""));
+    assert!(!stats.contains("\"shard\""));
     assert!(client.query("", "SHOW STATS").contains("tsm1_filestore"));
 }
 
 #[test]
-fn shards_tell_what_their_files_take_after_a_restart() {
+fn shard_statistics_are_reported_after_restart() {
     let mut node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     assert_eq!(client.write("db=db", "m,h=a v=1 1\nm,h=b v=1 1\nn v=1 1\n").status, 204);
     // A clean shutdown flushes the cache to files.
     node.stop();
-    node.start_again();
+    node.restart();
     let after = vars(&node.client());
     assert_eq!(after["database:db"]["values"]["numSeries"], 3);
     assert_eq!(after["database:db"]["values"]["numMeasurements"], 2);
@@ -77,7 +77,7 @@ fn errors_are_escaped_as_go_escapes_them() {
 }
 
 #[test]
-fn statistics_are_stored_when_that_is_asked_for_and_those_of_continuous_queries_with_them() {
+fn monitor_stores_server_and_continuous_query_statistics() {
     let node = Node::start(
         "[monitor]\nstore-enabled = true\nstore-interval = \"1s\"\n\
          [continuous_queries]\nquery-stats-enabled = true\nrun-interval = \"1h\"\n",

@@ -7,7 +7,7 @@ use crate::support::receiver::LOCALHOST;
 use crate::support::{Node, Receiver, free_port, wait_until};
 
 #[test]
-fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
+fn subscribers_receive_writes_in_nanoseconds() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -22,11 +22,11 @@ fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
     // The valid lines of a partial write are forwarded.
     assert_eq!(client.write("db=db&precision=s", "bad\ncpu,host=c value=3 7\n").status, 400);
     for receiver in [&first, &second] {
-        let posted = receiver.wait_for_lines(3);
+        let requests = receiver.wait_for_lines(3);
         assert!(
-            posted[0].head.starts_with("POST /write?consistency=&db=db&precision=ns&rp=autogen HTTP/1.1")
+            requests[0].head.starts_with("POST /write?consistency=&db=db&precision=ns&rp=autogen HTTP/1.1")
         );
-        let mut lines: Vec<_> = posted.iter().flat_map(|one| one.body.lines()).collect();
+        let mut lines: Vec<_> = requests.iter().flat_map(|request| request.body.lines()).collect();
         lines.sort_unstable();
         assert_eq!(
             lines,
@@ -45,11 +45,11 @@ fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
     client.query("", "DROP SUBSCRIPTION s ON db.autogen");
     client.write("db=db", "cpu value=9 9\n");
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(first.wait_for_lines(3).iter().map(|one| one.body.lines().count()).sum::<usize>(), 3);
+    assert_eq!(first.wait_for_lines(3).iter().map(|request| request.body.lines().count()).sum::<usize>(), 3);
 }
 
 #[test]
-fn any_goes_to_the_next_destination_when_one_fails_and_survives_a_restart() {
+fn any_mode_fails_over_and_survives_restart() {
     let mut node = Node::start("");
     let receiver = Receiver::start(204);
     // Nothing listens on the first destination.
@@ -65,13 +65,13 @@ fn any_goes_to_the_next_destination_when_one_fails_and_survives_a_restart() {
     }
     receiver.wait_for_lines(4);
     node.kill();
-    node.start_again();
+    node.restart();
     assert_eq!(node.client().write("db=db", "m v=5 5\n").status, 204);
     receiver.wait_for_lines(5);
 }
 
 #[test]
-fn udp_subscribers_get_datagrams_of_whole_lines() {
+fn udp_subscribers_receive_complete_lines() {
     let node = Node::start("");
     let client = node.client();
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
@@ -88,9 +88,9 @@ fn udp_subscribers_get_datagrams_of_whole_lines() {
 }
 
 #[test]
-fn https_subscribers_are_those_whose_certificate_is_trusted() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let trusted = folder.path().join("trusted.pem");
+fn https_subscribers_need_a_trusted_certificate() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let trusted = dir.path().join("trusted.pem");
     std::fs::write(&trusted, LOCALHOST).expect("a file");
     let create = |port: u16| {
         format!(
@@ -111,8 +111,8 @@ fn https_subscribers_are_those_whose_certificate_is_trusted() {
     node.client().query("", &create(receiver.port));
     assert_eq!(node.client().write("db=db", "m,t=a v=1 1\n").status, 204);
     let failures = || {
-        let answer = node.client().query("", "SHOW STATS FOR 'subscriber'");
-        let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+        let response = node.client().query("", "SHOW STATS FOR 'subscriber'");
+        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
         let series = json["results"][0]["series"].as_array().cloned().unwrap_or_default();
         let last = series.into_iter().rfind(|series| series["tags"]["destination"].is_string());
         last.map_or(0, |series| {
@@ -121,5 +121,5 @@ fn https_subscribers_are_those_whose_certificate_is_trusted() {
         })
     };
     wait_until("the failure is counted", || failures() > 0);
-    assert!(receiver.posted().is_empty());
+    assert!(receiver.requests().is_empty());
 }

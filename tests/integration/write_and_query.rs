@@ -3,7 +3,7 @@
 use crate::support::Node;
 
 #[test]
-fn what_was_written_is_answered() {
+fn written_points_can_be_queried() {
     let node = Node::start("");
     let client = node.client();
     assert_eq!(client.query("", "CREATE DATABASE db"), r#"{"results":[{"statement_id":0}]}"#);
@@ -21,7 +21,7 @@ fn what_was_written_is_answered() {
 
 /// Clients match on these statuses and messages.
 #[test]
-fn refused_writes_have_the_words_clients_know() {
+fn write_errors_match_influxdb() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");

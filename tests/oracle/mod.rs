@@ -14,7 +14,7 @@ pub use random::Random;
 
 /// A possible state of a batch's points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Content {
+pub enum BatchState {
     Absent,
     /// The points exist, with values derived from this number.
     Version(u64),
@@ -22,7 +22,7 @@ pub enum Content {
 
 /// The layout of a workload's batches. Each writer has its own series.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
+pub struct Workload {
     pub series: u64,
     /// Lines per batch, assigned to the series round-robin.
     pub lines: u64,
@@ -35,23 +35,23 @@ pub struct Shape {
 pub struct Change {
     pub writer: u64,
     pub number: u64,
-    pub content: Content,
+    pub content: BatchState,
 }
 
 /// The fields of a stored point.
 pub type Row = (i64, f64, String);
 
 /// All stored points, keyed by series and time.
-pub type Stored = BTreeMap<(u64, u64), Row>;
+pub type StoredPoints = BTreeMap<(u64, u64), Row>;
 
 /// Tracks the possible states of every batch. It must live as long as the database under test.
-pub struct Book {
-    pub shape: Shape,
+pub struct Oracle {
+    pub workload: Workload,
     /// Candidates by writer and batch number. A batch without an entry was never sent.
-    batches: BTreeMap<(u64, u64), Vec<Content>>,
+    batches: BTreeMap<(u64, u64), Vec<BatchState>>,
     /// Candidates for the backup in progress. It may contain the state at its start or any change begun
     /// since.
-    copied: Option<BTreeMap<(u64, u64), Vec<Content>>>,
+    backup: Option<BTreeMap<(u64, u64), Vec<BatchState>>>,
 }
 
 /// Derives a point's integer field from its series, time and version, so that a misplaced value is detected.
@@ -67,7 +67,7 @@ fn row(series: u64, time: u64, version: u64) -> Row {
     (v, v as f64 / 4.0, format!("{v:x}"))
 }
 
-impl Shape {
+impl Workload {
     /// Returns the series and time of each line of a batch.
     fn points(self, writer: u64, number: u64) -> impl Iterator<Item = (u64, u64)> {
         let time = move |line| self.start_ns + (number * self.lines + line) * self.line_ns;
@@ -92,22 +92,24 @@ impl Shape {
     }
 }
 
-impl Book {
-    pub fn new(shape: Shape) -> Self {
-        Self { shape, batches: BTreeMap::new(), copied: None }
+impl Oracle {
+    pub fn new(workload: Workload) -> Self {
+        Self { workload, batches: BTreeMap::new(), backup: None }
     }
 
     /// Picks and records the writer's next change: usually a new batch, sometimes an overwrite or, if
     /// `with_deletes` is set, a delete.
     pub fn begin(&mut self, writer: u64, with_deletes: bool, random: &mut Random) -> Change {
-        let known = self.batches.range((writer, 0)..(writer + 1, 0)).count() as u64;
+        let batch_count = self.batches.range((writer, 0)..(writer + 1, 0)).count() as u64;
         let (number, content) = match random.below(8) {
-            0 if known > 0 && with_deletes => (random.below(known), Content::Absent),
-            1 | 2 if known > 0 => (random.below(known), Content::Version(random.below(1 << 30))),
-            _ => (known, Content::Version(0)),
+            0 if batch_count > 0 && with_deletes => (random.below(batch_count), BatchState::Absent),
+            1 | 2 if batch_count > 0 => {
+                (random.below(batch_count), BatchState::Version(random.below(1 << 30)))
+            }
+            _ => (batch_count, BatchState::Version(0)),
         };
-        for batches in self.copied.iter_mut().chain([&mut self.batches]) {
-            batches.entry((writer, number)).or_insert_with(|| vec![Content::Absent]).push(content);
+        for batches in self.backup.iter_mut().chain([&mut self.batches]) {
+            batches.entry((writer, number)).or_insert_with(|| vec![BatchState::Absent]).push(content);
         }
         Change { writer, number, content }
     }
@@ -119,40 +121,40 @@ impl Book {
 
     /// Records the start of a backup, which must contain everything acknowledged so far.
     #[allow(dead_code, reason = "simulated clusters make no backups")]
-    pub fn begin_copy(&mut self) {
-        self.copied = Some(self.batches.clone());
+    pub fn begin_backup(&mut self) {
+        self.backup = Some(self.batches.clone());
     }
 
     /// Returns an oracle for the contents of the most recent backup.
     #[allow(dead_code, reason = "simulated clusters make no backups")]
-    pub fn copy(&self) -> Self {
-        Self { shape: self.shape, batches: self.copied.clone().unwrap_or_default(), copied: None }
+    pub fn for_backup(&self) -> Self {
+        Self { workload: self.workload, batches: self.backup.clone().unwrap_or_default(), backup: None }
     }
 
     /// Returns the number of batches with exactly one candidate.
-    pub fn certain(&self) -> usize {
+    pub fn certain_batches(&self) -> usize {
         self.batches.values().filter(|candidates| candidates.len() == 1).count()
     }
 
     /// Checks the stored points against the candidates and describes the first mismatch.
-    pub fn judge(&self, stored: Stored) -> Result<(), String> {
-        self.judge_by(stored, |_, _, candidates| candidates.to_vec())
+    pub fn verify(&self, stored: StoredPoints) -> Result<(), String> {
+        self.verify_with(stored, |_, _, candidates| candidates.to_vec())
     }
 
     /// Checks like [`verify`](Self::verify), but `allowed` maps each batch's writer, number and candidates to
     /// the states to accept.
-    pub fn judge_by(
+    pub fn verify_with(
         &self,
-        mut stored: Stored,
-        may_be: impl Fn(u64, u64, &[Content]) -> Vec<Content>,
+        mut stored: StoredPoints,
+        allowed: impl Fn(u64, u64, &[BatchState]) -> Vec<BatchState>,
     ) -> Result<(), String> {
         for (&(writer, number), candidates) in &self.batches {
-            let candidates = may_be(writer, number, candidates);
-            for (series, time) in self.shape.points(writer, number) {
+            let candidates = allowed(writer, number, candidates);
+            for (series, time) in self.workload.points(writer, number) {
                 let found = stored.remove(&(series, time));
                 let is_possible = candidates.iter().any(|candidate| match (candidate, &found) {
-                    (Content::Absent, None) => true,
-                    (Content::Version(version), Some(found)) => *found == row(series, time, *version),
+                    (BatchState::Absent, None) => true,
+                    (BatchState::Version(version), Some(found)) => *found == row(series, time, *version),
                     _ => false,
                 });
                 if !is_possible {

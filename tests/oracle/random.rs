@@ -21,6 +21,6 @@ impl Random {
 }
 
 /// Reads a number from an environment variable, or returns `default`.
-pub fn number(name: &str, default: u64) -> u64 {
+pub fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

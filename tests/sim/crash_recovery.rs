@@ -9,32 +9,32 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark_engine::disk::sim::{SimDisk, SimOptions, Stopped};
+use tidemark_engine::disk::sim::{SimDisk, SimOptions, StopMode};
 use tidemark_runtime::Priority;
 use tidemark_runtime::sim::Simulation;
 
 use crate::node::Node;
-use crate::oracle::{Book, Content, Random, Shape};
+use crate::oracle::{BatchState, Oracle, Random, Workload};
 
-const LIVES_MAX: u64 = 5;
+const INCARNATIONS_MAX: u64 = 5;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
 const CHANGES_MAX: u64 = 30;
 /// Maximum number of disk changes before a power loss. A complete incarnation makes about this many.
 const DISK_CHANGES_MAX: u64 = 400;
 /// Free space given to a full disk to let it recover.
-const ROOM_BYTES: u64 = 256 << 20;
+const FREED_BYTES: u64 = 256 << 20;
 /// Time allowed for the node to detect that its disk is full, or that it has space again.
-const NOTICED: Duration = Duration::from_secs(30);
+const DISK_DETECTION_DELAY: Duration = Duration::from_secs(30);
 
 /// Maximum number of polls before a disconnecting client drops its request.
 const POLLS_MAX: u64 = 40;
 /// An abandoned request takes effect within this time or not at all.
-const UNANSWERED_MAX: Duration = Duration::from_secs(12);
+const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Range of field numbers in the sparse rows, which the oracle does not check.
-const ODD_FIELDS: u64 = 600;
+const SPARSE_FIELDS: u64 = 600;
 
-const SHAPE: Shape = Shape {
+const SHAPE: Workload = Workload {
     series: 6,
     lines: 24,
     // Each batch covers a day, so ten batches span several shard groups.
@@ -44,102 +44,117 @@ const SHAPE: Shape = Shape {
 
 /// How an incarnation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum Ending {
     /// SIGTERM.
     Clean,
     /// The process is killed. Its unsynced writes survive in the page cache.
     Kill,
     /// Power is lost at the nth disk change.
-    Power(u64),
+    PowerLoss(u64),
     /// The nth write fails.
     WriteFails(u64),
     /// The nth sync fails.
     SyncFails(u64),
     /// The disk is temporarily full.
-    Full,
+    DiskFull,
 }
 
 /// Event counts across all runs.
 #[derive(Debug, Default)]
-pub struct Tally {
-    lives: u64,
+pub struct RunStats {
+    incarnations: u64,
     acknowledged: u64,
-    powers: u64,
+    power_losses: u64,
     kills: u64,
-    refusals: u64,
-    fulls: u64,
+    read_only: u64,
+    full_disks: u64,
 }
 
-impl Tally {
-    pub fn is_rich(&self) -> bool {
-        let each = [self.acknowledged / 100, self.powers, self.kills, self.refusals, self.fulls];
-        each.iter().all(|count| *count > 0)
+impl RunStats {
+    pub fn covers_all_faults(&self) -> bool {
+        let counts =
+            [self.acknowledged / 100, self.power_losses, self.kills, self.read_only, self.full_disks];
+        counts.iter().all(|count| *count > 0)
     }
 }
 
 /// Runs all incarnations for one seed and returns the final disk.
-pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
+pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
     let mut random = Random::new(seed);
     let polls_max = if random.below(3) == 0 { 6 } else { 0 };
     let mut disk = SimDisk::with_options(SimOptions { seed, polls_max, capacity_bytes: None });
-    let book = Rc::new(RefCell::new(Book::new(SHAPE)));
-    for life in 0..2 + random.below(LIVES_MAX - 1) {
+    let oracle = Rc::new(RefCell::new(Oracle::new(SHAPE)));
+    for index in 0..2 + random.below(INCARNATIONS_MAX - 1) {
         let end = match random.below(8) {
-            0 => End::Clean,
-            1 => End::Kill,
-            2..=4 => End::Power(random.below(DISK_CHANGES_MAX)),
-            5 => End::WriteFails(random.below(DISK_CHANGES_MAX / 4)),
-            6 => End::SyncFails(random.below(DISK_CHANGES_MAX / 8)),
-            _ => End::Full,
+            0 => Ending::Clean,
+            1 => Ending::Kill,
+            2..=4 => Ending::PowerLoss(random.below(DISK_CHANGES_MAX)),
+            5 => Ending::WriteFails(random.below(DISK_CHANGES_MAX / 4)),
+            6 => Ending::SyncFails(random.below(DISK_CHANGES_MAX / 8)),
+            _ => Ending::DiskFull,
         };
         let cores = 1 + random.below(3) as usize;
         let simulation = Simulation::new(random.next());
         if std::env::var_os("TIDEMARK_SIM_SEED").is_some() {
-            println!("seed {seed}, incarnation {life}: {cores} cores, {end:?}");
+            println!("seed {seed}, incarnation {index}: {cores} cores, {end:?}");
         }
-        let one =
-            Life { simulation: simulation.clone(), disk: disk.clone(), cores, end, book: Rc::clone(&book) };
-        let result = simulation.block_on(one.live(random.next()));
-        let told = result.map_err(|wrong| format!("incarnation {life}, {cores} cores, {end:?}: {wrong}"))?;
-        tally.lives += 1;
-        tally.refusals += u64::from(told == Told::Refused);
-        tally.fulls += u64::from(told == Told::WasFull);
+        let incarnation = Incarnation {
+            simulation: simulation.clone(),
+            disk: disk.clone(),
+            cores,
+            end,
+            oracle: Rc::clone(&oracle),
+        };
+        let result = simulation.block_on(incarnation.run(random.next()));
+        let outcome = result
+            .map_err(|violation| format!("incarnation {index}, {cores} cores, {end:?}: {violation}"))?;
+        stats.incarnations += 1;
+        stats.read_only += u64::from(outcome == Outcome::ReadOnly);
+        stats.full_disks += u64::from(outcome == Outcome::RecoveredFromFullDisk);
         disk = match end {
-            End::Clean => disk,
-            End::Kill => {
-                tally.kills += 1;
+            Ending::Clean => disk,
+            Ending::Kill => {
+                stats.kills += 1;
                 disk.kill()
             }
             // A fault may be followed by either a kill or a power loss.
             _ if random.below(4) == 0 => disk.kill(),
             _ => {
-                tally.powers += 1;
+                stats.power_losses += 1;
                 disk.crash()
             }
         };
     }
     // A final, fault-free incarnation checks that all data survived.
     let simulation = Simulation::new(random.next());
-    let (cores, end) = (2, End::Clean);
-    let one = Life { simulation: simulation.clone(), disk: disk.clone(), cores, end, book: Rc::clone(&book) };
-    simulation.block_on(one.live(random.next())).map_err(|wrong| format!("final incarnation: {wrong}"))?;
-    tally.acknowledged += book.borrow().certain() as u64;
+    let (cores, end) = (2, Ending::Clean);
+    let incarnation = Incarnation {
+        simulation: simulation.clone(),
+        disk: disk.clone(),
+        cores,
+        end,
+        oracle: Rc::clone(&oracle),
+    };
+    simulation
+        .block_on(incarnation.run(random.next()))
+        .map_err(|violation| format!("final incarnation: {violation}"))?;
+    stats.acknowledged += oracle.borrow().certain_batches() as u64;
     Ok(disk)
 }
 
 /// The outcome of an incarnation.
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
-    Nothing,
+enum Outcome {
+    Normal,
     /// A disk fault made the node reject writes.
-    Refused,
+    ReadOnly,
     /// The disk filled up, and writes resumed after space was freed.
-    WasFull,
+    RecoveredFromFullDisk,
 }
 
 /// Polls a request at most `polls_max` times. If it has not finished by then, drops it, as a disconnecting
 /// client would, and returns `None`.
-async fn polled<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T> {
+async fn poll_at_most<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T> {
     let (mut request, mut left) = (pin!(request), polls_max);
     poll_fn(|context| {
         if left == 0 {
@@ -152,11 +167,11 @@ async fn polled<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T
 }
 
 /// Returns rows of one series with a very wide schema: either many rows with few fields or one row with many.
-fn odd_rows(writer: u64, number: u64, random: &mut Random) -> String {
+fn sparse_rows(writer: u64, number: u64, random: &mut Random) -> String {
     let (rows, width) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
     let mut text = String::new();
     for row in 0..rows {
-        let first = random.below(ODD_FIELDS);
+        let first = random.below(SPARSE_FIELDS);
         let fields: Vec<String> = (first..first + width).map(|field| format!("f{field}={row}i")).collect();
         let time = SHAPE.start_ns + number * 1_000 + row % (1 + random.below(rows));
         text.push_str(&format!("odd,writer={writer} {} {time}\n", fields.join(",")));
@@ -164,101 +179,101 @@ fn odd_rows(writer: u64, number: u64, random: &mut Random) -> String {
     text
 }
 
-struct Life {
+struct Incarnation {
     simulation: Simulation,
     disk: SimDisk,
     cores: usize,
-    end: End,
-    book: Rc<RefCell<Book>>,
+    end: Ending,
+    oracle: Rc<RefCell<Oracle>>,
 }
 
-impl Life {
-    async fn live(self, seed: u64) -> Result<Told, String> {
+impl Incarnation {
+    async fn run(self, seed: u64) -> Result<Outcome, String> {
         match self.end {
-            End::Power(change) => {
-                self.disk.stop_at_change(self.disk.changes() + change, Stopped::Hangs);
+            Ending::PowerLoss(change) => {
+                self.disk.stop_at_change(self.disk.changes() + change, StopMode::Hangs);
                 let stopped = self.disk.clone();
-                let gone = async move {
+                let power_loss = async move {
                     stopped.stopped().await;
-                    Ok(Told::Nothing)
+                    Ok(Outcome::Normal)
                 };
-                or(gone, self.serve(seed)).await
+                or(power_loss, self.serve(seed)).await
             }
             _ => self.serve(seed).await,
         }
     }
 
-    async fn serve(&self, seed: u64) -> Result<Told, String> {
+    async fn serve(&self, seed: u64) -> Result<Outcome, String> {
         let mut random = Random::new(seed);
         let node = Rc::new(Node::start(&self.simulation, &self.disk, self.cores).await?);
-        self.judge(&node, "after startup").await?;
+        self.check_data(&node, "after startup").await?;
         // The database may be missing if its creation was never acknowledged.
         node.query(0, "CREATE DATABASE db").await?;
         match self.end {
-            End::WriteFails(after) => self.disk.fail_write(after),
-            End::SyncFails(after) => self.disk.fail_sync(after),
+            Ending::WriteFails(after) => self.disk.fail_write(after),
+            Ending::SyncFails(after) => self.disk.fail_sync(after),
             _ => {}
         }
-        let failing = matches!(self.end, End::WriteFails(_) | End::SyncFails(_));
-        let failures = self.load(&node, &mut random).await;
+        let failing = matches!(self.end, Ending::WriteFails(_) | Ending::SyncFails(_));
+        let failures = self.run_workload(&node, &mut random).await;
         if !failing && let Some(failure) = failures.first() {
             return Err(format!("request failed on a healthy disk: {failure}"));
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
-        self.judge(&node, "after the load").await?;
+        self.check_data(&node, "after the load").await?;
         node.check_pools().await?;
-        let told = match self.end {
-            End::Full => self.fill_up(&node, &mut random).await?,
-            _ if failing && self.disk.has_failed() => self.check_refusal(&node).await?,
-            _ => Told::Nothing,
+        let outcome = match self.end {
+            Ending::DiskFull => self.check_full_disk_recovery(&node, &mut random).await?,
+            _ if failing && self.disk.has_failed() => self.check_read_only(&node).await?,
+            _ => Outcome::Normal,
         };
-        if self.end == End::Kill {
-            return Ok(told);
+        if self.end == Ending::Kill {
+            return Ok(outcome);
         }
         let node = Rc::try_unwrap(node).map_err(|_| "a client still holds the node".to_owned())?;
         match node.close().await {
             // The disk may first fail during shutdown. That error is expected and loses no acknowledged data.
-            Err(error) if told == Told::Nothing && !self.disk.has_failed() => {
+            Err(error) if outcome == Outcome::Normal && !self.disk.has_failed() => {
                 Err(format!("shutdown failed: {error}"))
             }
-            _ => Ok(told),
+            _ => Ok(outcome),
         }
     }
 
     /// Runs concurrent writers and a reader, and returns the writers' errors.
-    async fn load(&self, node: &Rc<Node>, random: &mut Random) -> Vec<String> {
-        let (done, ended) = flume::unbounded();
-        let asking = Rc::new(Cell::new(true));
+    async fn run_workload(&self, node: &Rc<Node>, random: &mut Random) -> Vec<String> {
+        let (done, results) = flume::unbounded();
+        let keep_querying = Rc::new(Cell::new(true));
         for writer in 0..CLIENTS {
-            let (node, book, done) = (Rc::clone(node), Rc::clone(&self.book), done.clone());
+            let (node, oracle, done) = (Rc::clone(node), Rc::clone(&self.oracle), done.clone());
             let (runtime, mut random) = (self.simulation.runtime(), Random::new(random.next()));
             self.simulation.runtime().spawn(Priority::Ingest, async move {
                 for _ in 0..random.below(CHANGES_MAX) {
-                    let change = book.borrow_mut().begin(writer, true, &mut random);
-                    let core = random.below(node.count() as u64) as usize;
-                    let shape = book.borrow().shape;
+                    let change = oracle.borrow_mut().begin(writer, true, &mut random);
+                    let core = random.below(node.core_count() as u64) as usize;
+                    let shape = oracle.borrow().workload;
                     // Occasionally the client disconnects before it gets a response.
                     let polls_max = if random.below(6) == 0 { random.below(POLLS_MAX) } else { u64::MAX };
-                    let odd = odd_rows(writer, change.number, &mut random);
+                    let sparse = sparse_rows(writer, change.number, &mut random);
                     let request = async {
                         match change.content {
-                            Content::Version(version) => {
-                                let lines = shape.lines(writer, change.number, version) + &odd;
+                            BatchState::Version(version) => {
+                                let lines = shape.lines(writer, change.number, version) + &sparse;
                                 node.write(core, &lines).await.map_err(|error| error.to_string())
                             }
-                            Content::Absent => {
+                            BatchState::Absent => {
                                 node.query(core, &shape.delete(writer, change.number)).await.map(|_| ())
                             }
                         }
                     };
-                    match polled(request, polls_max).await {
-                        Some(Ok(())) => book.borrow_mut().acknowledge(change),
+                    match poll_at_most(request, polls_max).await {
+                        Some(Ok(())) => oracle.borrow_mut().acknowledge(change),
                         Some(Err(error)) => {
                             let _ = done.send(Some(error));
                         }
                         // The abandoned request may still take effect, so wait to keep later changes ordered
                         // after it.
-                        None => runtime.sleep(UNANSWERED_MAX).await,
+                        None => runtime.sleep(ABANDONED_REQUEST_TIMEOUT).await,
                     }
                     if random.below(4) == 0 {
                         runtime.sleep(Duration::from_millis(random.below(800))).await;
@@ -267,12 +282,13 @@ impl Life {
                 let _ = done.send(None);
             });
         }
-        let (node, still, runtime) = (Rc::clone(node), Rc::clone(&asking), self.simulation.runtime());
+        let (node, reader_flag, runtime) =
+            (Rc::clone(node), Rc::clone(&keep_querying), self.simulation.runtime());
         let mut random = Random::new(random.next());
         self.simulation.runtime().spawn(Priority::Query, async move {
-            while still.get() {
-                let asked = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid");
-                let _ = polled(asked, random.below(10 * POLLS_MAX)).await;
+            while reader_flag.get() {
+                let query = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid");
+                let _ = poll_at_most(query, random.below(10 * POLLS_MAX)).await;
                 // Run this rarely, because the wide schema produces many cells.
                 if random.below(40) == 0 {
                     let _ = node.query(0, "SELECT * FROM odd").await;
@@ -280,37 +296,35 @@ impl Life {
                 runtime.sleep(Duration::from_millis(70)).await;
             }
         });
-        let (mut failures, mut left) = (Vec::new(), CLIENTS);
-        while left > 0 {
-            match ended.recv_async().await {
-                Ok(None) | Err(_) => left -= 1,
+        let (mut failures, mut active_writers) = (Vec::new(), CLIENTS);
+        while active_writers > 0 {
+            match results.recv_async().await {
+                Ok(None) | Err(_) => active_writers -= 1,
                 Ok(Some(error)) => failures.push(error),
             }
         }
-        asking.set(false);
+        keep_querying.set(false);
         // Give the reader time to see the flag and exit.
         self.simulation.runtime().sleep(Duration::from_secs(1)).await;
         failures
     }
 
-    async fn judge(&self, node: &Node, when: &str) -> Result<(), String> {
-        let stored = match node.read_all(node.count() - 1).await {
+    async fn check_data(&self, node: &Node, when: &str) -> Result<(), String> {
+        let stored = match node.read_all(node.core_count() - 1).await {
             Err(error) if error.contains("database not found") => Default::default(),
             stored => stored.map_err(|error| format!("{when}: {error}"))?,
         };
-        self.book.borrow().judge(stored).map_err(|wrong| format!("{when}: {wrong}"))
+        self.oracle.borrow().verify(stored).map_err(|violation| format!("{when}: {violation}"))
     }
 
     /// Checks that after a failed write or sync every core is read-only, rejects writes and still serves all
     /// data.
-    async fn check_refusal(&self, node: &Node) -> Result<Told, String> {
-        let troubles = node.troubles().await;
-        if troubles.len() != node.count()
-            || !troubles.iter().all(|trouble| trouble.starts_with("read-only: "))
-        {
-            return Err(format!("expected all cores to be read-only after a disk error, got {troubles:?}"));
+    async fn check_read_only(&self, node: &Node) -> Result<Outcome, String> {
+        let errors = node.write_errors().await;
+        if errors.len() != node.core_count() || !errors.iter().all(|error| error.starts_with("read-only: ")) {
+            return Err(format!("expected all cores to be read-only after a disk error, got {errors:?}"));
         }
-        for core in 0..node.count() {
+        for core in 0..node.core_count() {
             let error = match node.write(core, "other v=1 1").await {
                 Ok(()) => return Err("a write was acknowledged after a disk error".to_owned()),
                 Err(error) => error,
@@ -322,35 +336,39 @@ impl Life {
                 ));
             }
         }
-        self.judge(node, "read-only").await?;
-        Ok(Told::Refused)
+        self.check_data(node, "read-only").await?;
+        Ok(Outcome::ReadOnly)
     }
 
     /// Fills the disk during a workload, then frees space and checks that the node recovers without a
     /// restart.
-    async fn fill_up(&self, node: &Rc<Node>, random: &mut Random) -> Result<Told, String> {
+    async fn check_full_disk_recovery(
+        &self,
+        node: &Rc<Node>,
+        random: &mut Random,
+    ) -> Result<Outcome, String> {
         let runtime = self.simulation.runtime();
         self.disk.set_capacity(Some(self.disk.used_bytes() + (random.below(4) << 17)));
         for _ in 0..3 {
-            for failure in self.load(node, random).await {
+            for failure in self.run_workload(node, random).await {
                 if !failure.contains("disk full: ") || !failure.contains(" bytes free") {
                     return Err(format!("unexpected error on a full disk: {failure}"));
                 }
             }
-            runtime.sleep(NOTICED).await;
+            runtime.sleep(DISK_DETECTION_DELAY).await;
         }
-        self.judge(node, "on a full disk").await?;
-        self.disk.set_capacity(Some(self.disk.used_bytes() + ROOM_BYTES));
-        runtime.sleep(NOTICED).await;
-        if let Some(failure) = self.load(node, random).await.first() {
+        self.check_data(node, "on a full disk").await?;
+        self.disk.set_capacity(Some(self.disk.used_bytes() + FREED_BYTES));
+        runtime.sleep(DISK_DETECTION_DELAY).await;
+        if let Some(failure) = self.run_workload(node, random).await.first() {
             return Err(format!("request failed after space was freed: {failure}"));
         }
-        let troubles = node.troubles().await;
-        if !troubles.is_empty() {
-            return Err(format!("cores are not writable after space was freed: {troubles:?}"));
+        let errors = node.write_errors().await;
+        if !errors.is_empty() {
+            return Err(format!("cores are not writable after space was freed: {errors:?}"));
         }
-        self.judge(node, "after space was freed").await?;
+        self.check_data(node, "after space was freed").await?;
         self.disk.set_capacity(None);
-        Ok(Told::WasFull)
+        Ok(Outcome::RecoveredFromFullDisk)
     }
 }

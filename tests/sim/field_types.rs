@@ -14,7 +14,7 @@ use tidemark_runtime::sim::Simulation;
 use crate::cluster::NODES;
 use crate::node::Node;
 use crate::outages::node;
-use crate::repair::simulated;
+use crate::repair::simulate_cluster;
 
 const CORES: usize = 3;
 const WEEK: i64 = 7 * 86_400_000_000_000;
@@ -56,23 +56,23 @@ async fn write_checked(node: &Node, time: i64, value: Value) {
 
 /// Returns whether the node accepts a line. Panics on any error other than a type conflict.
 async fn accepts(node: &Node, core: usize, line: &str) -> bool {
-    let written = node.write_at(Consistency::All, core, line).await;
+    let written = node.write_with_consistency(Consistency::All, core, line).await;
     written.inspect_err(|error| assert!(error.to_string().contains("type conflict"), "{error}")).is_ok()
 }
 
 #[test]
-fn queries_choose_among_the_types_of_a_field_by_precedence() {
+fn mixed_type_field_is_read_by_type_precedence() {
     let simulation = Simulation::new(1);
-    let own = simulation.clone();
+    let sim = simulation.clone();
     simulation.block_on(async move {
         let disk = SimDisk::new(1);
-        let mut node = Node::start(&own, &disk, CORES).await.expect("starts");
+        let mut node = Node::start(&sim, &disk, CORES).await.expect("starts");
         node.query(0, "CREATE DATABASE db").await.expect("created");
         node.write(0, "m v=1i 1\nm v=2i 2\nm v=9i 3\nm v=5i 5").await.expect("written");
         write_checked(&node, 3, Value::String(b"three".to_vec())).await;
         write_checked(&node, 4, Value::Float(4.5)).await;
         write_checked(&node, 6, Value::Boolean(true)).await;
-        for place in ["cache", "file"] {
+        for source in ["cache", "file"] {
             for (statement, expected) in [
                 ("SHOW FIELD KEYS", "v boolean v float v integer v string"),
                 ("SELECT v FROM m", "1.0 2.0 4.5 5.0"),
@@ -86,17 +86,17 @@ fn queries_choose_among_the_types_of_a_field_by_precedence() {
                 ("SELECT first(v), last(v) FROM m", "1.0 5.0"),
                 ("SELECT last(v::string) FROM m", "three"),
             ] {
-                assert_eq!(cells(&node, statement).await, expected, "{statement}, from the {place}");
+                assert_eq!(cells(&node, statement).await, expected, "{statement}, from the {source}");
             }
             node.close().await.expect("closed");
-            node = Node::start(&own, &disk, CORES).await.expect("starts again");
+            node = Node::start(&sim, &disk, CORES).await.expect("starts again");
         }
     });
 }
 
 #[test]
-fn a_write_that_overlaps_a_drop_leaves_no_type_without_values() {
-    simulated(async |world| {
+fn write_racing_a_drop_leaves_no_orphaned_field_type() {
+    simulate_cluster(async |world| {
         for at in 0..NODES {
             world.start(at, 1).await.expect("starts");
         }
@@ -147,21 +147,21 @@ async fn check_freed(node: &Node, core: usize, statement: &str, freed: [bool; 2]
 }
 
 #[test]
-fn a_type_is_freed_with_the_last_series_of_its_measurement() {
+fn field_type_is_freed_with_the_last_series() {
     for (seed, (statement, freed)) in (0..).zip(DELETES) {
         for restarts in [false, true] {
             let simulation = Simulation::new(seed);
-            let own = simulation.clone();
+            let sim = simulation.clone();
             simulation.block_on(async move {
                 let disk = SimDisk::new(seed);
                 let restart = async |node: Node| match restarts {
                     false => node,
                     true => {
                         node.close().await.expect("closed");
-                        Node::start(&own, &disk, CORES).await.expect("starts again")
+                        Node::start(&sim, &disk, CORES).await.expect("starts again")
                     }
                 };
-                let node = Node::start(&own, &disk, CORES).await.expect("starts");
+                let node = Node::start(&sim, &disk, CORES).await.expect("starts");
                 node.query(0, "CREATE DATABASE db").await.expect("created");
                 node.write(0, &floats()).await.expect("written");
                 let node = restart(node).await;
@@ -173,8 +173,8 @@ fn a_type_is_freed_with_the_last_series_of_its_measurement() {
 }
 
 #[test]
-fn a_type_is_freed_on_every_node() {
-    simulated(async |world| {
+fn field_type_is_freed_on_every_node() {
+    simulate_cluster(async |world| {
         for at in 0..NODES {
             world.start(at, 1).await.expect("starts");
         }
@@ -195,8 +195,8 @@ fn a_type_is_freed_on_every_node() {
 }
 
 #[test]
-fn a_node_without_a_shard_forgets_the_types_of_a_dropped_measurement() {
-    simulated(async |world| {
+fn non_owner_frees_field_types_of_a_dropped_measurement() {
+    simulate_cluster(async |world| {
         world.start(0, 1).await.expect("starts");
         let owner = node(&world, 0);
         owner.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
@@ -212,8 +212,8 @@ fn a_node_without_a_shard_forgets_the_types_of_a_dropped_measurement() {
 
 /// The hints that the node receives after the delete hold deleted rows of the old type.
 #[test]
-fn a_node_that_missed_a_delete_frees_the_type_when_it_returns() {
-    simulated(async |world| {
+fn node_that_missed_a_delete_frees_the_type_on_restart() {
+    simulate_cluster(async |world| {
         for at in 0..NODES {
             world.start(at, 1).await.expect("starts");
         }
@@ -221,9 +221,9 @@ fn a_node_that_missed_a_delete_frees_the_type_when_it_returns() {
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
         assert!(accepts(&first, 0, "m v=1i 1").await);
         world.kill(2, false);
-        first.write_at(Consistency::Quorum, 0, "m v=2i 2").await.expect("written");
+        first.write_with_consistency(Consistency::Quorum, 0, "m v=2i 2").await.expect("written");
         first.query(0, "DELETE FROM m").await.expect("deleted");
-        first.write_at(Consistency::Quorum, 0, "m v=3.5 3").await.expect("written");
+        first.write_with_consistency(Consistency::Quorum, 0, "m v=3.5 3").await.expect("written");
         world.start(2, 1).await.expect("starts again");
         // Wait, in simulated time, for the hints to be delivered.
         world.simulation.runtime().sleep(Duration::from_secs(20)).await;

@@ -5,47 +5,47 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark::write::Consistency;
-use tidemark_engine::disk::sim::{SimDisk, Stopped};
+use tidemark_engine::disk::sim::{SimDisk, StopMode};
 use tidemark_net::socket::sim::{Faults, Network};
 use tidemark_runtime::sim::Simulation;
 
-use crate::cluster::with_a_deep_stack;
-use crate::node::{Around, Node, Place};
+use crate::cluster::with_large_stack;
+use crate::node::{MemberConfig, Node, Topology};
 
 /// The seed determines which unsynced bytes survive a power loss.
 const SEEDS: u64 = 3;
 
 /// Runs `case` with a power loss at each successive disk change, until it returns `false` because startup
 /// finished first.
-fn at_every_change(case: impl AsyncFn(Simulation, SimDisk) -> bool + Copy + Send + 'static) {
-    with_a_deep_stack(move || {
+fn for_each_crash_point(case: impl AsyncFn(Simulation, SimDisk) -> bool + Copy + Send + 'static) {
+    with_large_stack(move || {
         for seed in 0..SEEDS {
-            let was_cut = |change: &u64| {
+            let crashed = |change: &u64| {
                 println!("seed {seed}, power loss at change {change}");
                 let (simulation, disk) = (Simulation::new(seed), SimDisk::new(seed * 1_000 + change));
-                disk.stop_at_change(*change, Stopped::Hangs);
+                disk.stop_at_change(*change, StopMode::Hangs);
                 simulation.clone().block_on(async move { case(simulation, disk).await })
             };
-            assert!((0..).take_while(was_cut).count() > 10, "startup made too few disk changes");
+            assert!((0..).take_while(crashed).count() > 10, "startup made too few disk changes");
         }
     });
 }
 
 /// Starts a node, cuts the power when its disk stops, and returns the crashed disk. Returns `None` if startup
 /// finishes first.
-async fn cut_start(simulation: &Simulation, disk: SimDisk, around: Around) -> Option<SimDisk> {
+async fn crash_during_startup(simulation: &Simulation, disk: SimDisk, topology: Topology) -> Option<SimDisk> {
     let machine = simulation.machine();
-    let cut = async {
+    let power_loss = async {
         disk.stopped().await;
         true
     };
-    let whole = async {
-        Node::start_among(&machine.runtime(), &disk, 1, around).await.expect("starts");
+    let startup = async {
+        Node::start_with_topology(&machine.runtime(), &disk, 1, topology).await.expect("starts");
         false
     };
-    let was_cut = or(cut, whole).await;
+    let crashed = or(power_loss, startup).await;
     machine.kill();
-    was_cut.then(|| disk.crash())
+    crashed.then(|| disk.crash())
 }
 
 /// Returns the node's own ID and the IDs of all nodes in its metadata.
@@ -54,9 +54,11 @@ fn ids(node: &Node) -> (u64, Vec<u64>) {
 }
 
 #[test]
-fn a_node_that_is_alone_stays_the_only_one() {
-    at_every_change(async |simulation, disk| {
-        let Some(disk) = cut_start(&simulation, disk, Around::Nobody).await else { return false };
+fn crash_during_bootstrap_registers_the_node_once() {
+    for_each_crash_point(async |simulation, disk| {
+        let Some(disk) = crash_during_startup(&simulation, disk, Topology::Standalone).await else {
+            return false;
+        };
         let node = Node::start(&simulation, &disk, 1).await.expect("starts again");
         assert_eq!(ids(&node), (1, vec![1]));
         true
@@ -64,24 +66,33 @@ fn a_node_that_is_alone_stays_the_only_one() {
 }
 
 #[test]
-fn a_node_that_joins_is_counted_once() {
-    at_every_change(async |simulation, disk| {
-        let faults = Faults { delay_percent: 5, piece_bytes_max: 64 << 10, cut_after_bytes: None };
+fn crash_during_join_registers_the_node_once() {
+    for_each_crash_point(async |simulation, disk| {
+        let faults = Faults { delay_percent: 5, chunk_bytes_max: 64 << 10, cut_after_bytes: None };
         let (network, runtime) = (Network::new(1, faults), simulation.runtime());
-        let [founder, newcomer] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 8088)));
-        let place = |address| {
-            let join = if address == founder { String::new() } else { founder.to_string() };
-            Around::Cluster(Place { network: network.clone(), address, join, hints_age: None })
+        let [first_address, second_address] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 8088)));
+        let topology = |address| {
+            let join = if address == first_address { String::new() } else { first_address.to_string() };
+            Topology::Cluster(MemberConfig { network: network.clone(), address, join, hint_max_age: None })
         };
-        let first = Node::start_among(&runtime, &SimDisk::new(0), 1, place(founder)).await.expect("starts");
-        let Some(disk) = cut_start(&simulation, disk, place(newcomer)).await else { return false };
-        network.end_listening(newcomer);
+        let first = Node::start_with_topology(&runtime, &SimDisk::new(0), 1, topology(first_address))
+            .await
+            .expect("starts");
+        let Some(disk) = crash_during_startup(&simulation, disk, topology(second_address)).await else {
+            return false;
+        };
+        network.stop_listening(second_address);
 
-        let second = Node::start_among(&runtime, &disk, 1, place(newcomer)).await.expect("starts again");
+        let second = Node::start_with_topology(&runtime, &disk, 1, topology(second_address))
+            .await
+            .expect("starts again");
         runtime.sleep(Duration::from_secs(5)).await;
         assert_eq!([&first, &second].map(ids), [(1, vec![1, 2]), (2, vec![1, 2])]);
         second.query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("created");
-        second.write_at(Consistency::All, 0, "m v=1i 1").await.expect("both replicas accept the write");
+        second
+            .write_with_consistency(Consistency::All, 0, "m v=1i 1")
+            .await
+            .expect("both replicas accept the write");
         true
     });
 }

@@ -22,23 +22,25 @@ mod repair;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use oracle::random::number;
+use oracle::random::env_number;
 
 /// Use the server's allocator, because the system allocator takes a seventh of the simulation's run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[test]
-fn a_node_keeps_its_word_through_any_fault() {
-    let first = number("TIDEMARK_SIM_SEED", 1);
-    let count =
-        number("TIDEMARK_SIM_SEEDS", if std::env::var_os("TIDEMARK_SIM_SEED").is_some() { 1 } else { 60 });
-    let mut tally = crash_recovery::Tally::default();
+fn node_survives_random_faults() {
+    let first = env_number("TIDEMARK_SIM_SEED", 1);
+    let count = env_number(
+        "TIDEMARK_SIM_SEEDS",
+        if std::env::var_os("TIDEMARK_SIM_SEED").is_some() { 1 } else { 60 },
+    );
+    let mut stats = crash_recovery::RunStats::default();
     for seed in first..first + count {
-        let run = catch_unwind(AssertUnwindSafe(|| crash_recovery::run(seed, &mut tally)));
+        let run = catch_unwind(AssertUnwindSafe(|| crash_recovery::run(seed, &mut stats)));
         let failure = match run {
             Ok(Ok(_)) => continue,
-            Ok(Err(wrong)) => wrong,
+            Ok(Err(violation)) => violation,
             Err(_) => "panicked (see the output above)".to_owned(),
         };
         panic!(
@@ -46,17 +48,17 @@ fn a_node_keeps_its_word_through_any_fault() {
              --test sim node_survives_random_faults -- --nocapture"
         );
     }
-    println!("{count} seeds from {first}: {tally:?}");
+    println!("{count} seeds from {first}: {stats:?}");
     // Guard against a vacuous pass in which the workload is trivial or the faults never trigger.
-    assert!(count < 50 || tally.is_rich(), "{tally:?}");
+    assert!(count < 50 || stats.covers_all_faults(), "{stats:?}");
 }
 
 /// Without determinism, failures cannot be replayed, and a seed that passes here may fail elsewhere.
 #[test]
-fn a_node_runs_the_same_way_every_time_from_one_seed() {
+fn node_simulation_is_deterministic() {
     for seed in 1..=4 {
         let [first, second] =
-            [(); 2].map(|()| crash_recovery::run(seed, &mut crash_recovery::Tally::default()));
+            [(); 2].map(|()| crash_recovery::run(seed, &mut crash_recovery::RunStats::default()));
         assert_eq!(
             first.map(|disk| node::digest(&disk)),
             second.map(|disk| node::digest(&disk)),

@@ -7,22 +7,22 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark::cluster::replication::remote_write::Writes;
-use tidemark::cluster::{Access, Greeter, Nodes, Peers};
+use tidemark::cluster::replication::remote_write::ReplicaService;
+use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
-use tidemark::cores::start::{CatalogueExchange, Core, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
+use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEnd,
-    QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats,
+    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEndpoint,
+    NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
-use tidemark::server::bootstrap::join::About;
-use tidemark::server::bootstrap::open::{Disks, GATES, Started, start};
-use tidemark::server::rpc_listener::{self, Calls};
+use tidemark::server::bootstrap::join::NodeDescriptor;
+use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, Started, start};
+use tidemark::server::rpc_listener::{self, RpcDispatcher};
 use tidemark::server::wals_replayed;
-use tidemark::statement::executor::{Asked, Executor};
-use tidemark::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
-use tidemark_config::{Config, Effective};
+use tidemark::statement::executor::{Executor, RequestContext};
+use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
+use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
@@ -31,11 +31,11 @@ use tidemark_line_protocol::Precision;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::Network;
 use tidemark_query::Reject;
-use tidemark_query::result::{Cell, Collected};
+use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::sim::Simulation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use crate::oracle::Stored;
+use crate::oracle::StoredPoints;
 
 /// Memory budget of each core.
 const CORE_BYTES: u64 = 64 << 20;
@@ -46,7 +46,7 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 const COLD: Duration = Duration::from_millis(300);
 const FULL_COLD: Duration = Duration::from_millis(900);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-const CLOSE_MAX: Duration = Duration::from_secs(600);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A simulated node. Any of its cores can serve requests.
 pub struct Node {
@@ -55,51 +55,51 @@ pub struct Node {
 
 struct NodeCore {
     core: Core<SimDisk>,
-    writer: Rc<Writer<Owners>>,
+    writer: Rc<Writer<WriteBackend>>,
     executor: Executor,
     meta: Option<tidemark_meta::MetaStore>,
 }
 
 /// The services of one core: query executor, writer and peer connections.
 #[derive(Default)]
-struct Above {
+struct CoreServices {
     executor: OnceCell<Executor>,
-    writer: OnceCell<Rc<Writer<Owners>>>,
+    writer: OnceCell<Rc<Writer<WriteBackend>>>,
     peers: OnceCell<(Cores, Peers)>,
 }
 
-impl Above {
-    fn follow_nodes(&self) {
+impl CoreServices {
+    fn update_peers(&self) {
         if let Some((cores, peers)) = self.peers.get() {
-            peers.follow(NodeId(cores.node()), &cores.view().current());
+            peers.update_membership(NodeId(cores.node()), &cores.view().current());
         }
     }
 }
 
 /// How a node is connected to other nodes.
-pub enum Around {
-    Nobody,
+pub enum Topology {
+    Standalone,
     /// The node has a preassigned ID and reaches its peers through the given transport.
     Linked(NodeId, Rc<dyn Nodes>),
-    Cluster(Place),
+    Cluster(MemberConfig),
 }
 
 /// Network and cluster settings of a node.
 #[derive(Clone)]
-pub struct Place {
+pub struct MemberConfig {
     pub network: Network,
     pub address: SocketAddr,
     /// The value of the `-join` flag.
     pub join: String,
     /// Maximum age of hints, or `None` for the default.
-    pub hints_age: Option<Duration>,
+    pub hint_max_age: Option<Duration>,
 }
 
 /// Per-core memory limit for requests from other nodes.
 const REQUEST_BYTES: u64 = 32 << 20;
 
-impl NodeServices for Above {
-    fn count(&self, _: &mut CoreStats) {}
+impl NodeServices for CoreServices {
+    fn fill_stats(&self, _: &mut CoreStats) {}
 
     fn queries(&self) -> Vec<QueryInfo> {
         self.executor.get().map_or_else(Vec::new, |executor| executor.tracker().list(0))
@@ -109,15 +109,15 @@ impl NodeServices for Above {
         self.executor.get().map_or(KillOutcome::Unknown, |executor| executor.tracker().kill(id))
     }
 
-    fn catalogue_changed(&self) {
-        self.follow_nodes();
+    fn metadata_changed(&self) {
+        self.update_peers();
         if let Some(executor) = self.executor.get() {
-            executor.catalogue_changed();
+            executor.meta_changed();
         }
     }
 
-    fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
-        self.writer.get()?.backend().hinted()
+    fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.writer.get()?.backend().oldest_hints()
     }
 
     fn exchange_late(&self, _: Vec<LateWatch>) -> Vec<LateMark> {
@@ -132,11 +132,14 @@ impl NodeServices for Above {
         self.writer.get().map_or_else(GapClocks::default, |writer| writer.backend().gaps())
     }
 
-    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<tidemark_engine::Result<()>> {
+    fn hint_other_owners(
+        &self,
+        writes: Vec<(ShardRef, Vec<u8>)>,
+    ) -> LocalFuture<tidemark_engine::Result<()>> {
         let writer = self.writer.get().cloned();
         Box::pin(async move {
             let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
-            writer.backend().keep_for_others(&writes).await
+            writer.backend().hint_other_owners(&writes).await
         })
     }
 
@@ -152,23 +155,23 @@ impl NodeServices for Above {
         Vec::new()
     }
 
-    fn remembered(&self, _: i64) -> Remembered {
-        Remembered::default()
+    fn history(&self, _: i64) -> NodeHistory {
+        NodeHistory::default()
     }
 
-    fn keep_rejects(&self, _: Vec<(DatabaseId, Reject)>) {}
+    fn store_rejects(&self, _: Vec<(DatabaseId, Reject)>) {}
 
     fn rejects(&self, _: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
 
-fn config(hints_age: Option<Duration>) -> Rc<Config> {
-    let hints = hints_age.map_or(String::new(), |age| {
+fn config(hint_max_age: Option<Duration>) -> Rc<Config> {
+    let hints = hint_max_age.map_or(String::new(), |age| {
         format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
     });
     let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
-    let effective = Effective::from_text(&text, |_| None).expect("valid TOML");
+    let effective = EffectiveConfig::from_text(&text, |_| None).expect("valid TOML");
     Rc::new(effective.config().expect("valid configuration"))
 }
 
@@ -180,17 +183,17 @@ pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
 impl Node {
     /// Starts a standalone node with `count` cores from the contents of `disk`.
     pub async fn start(simulation: &Simulation, disk: &SimDisk, count: usize) -> Result<Self, String> {
-        Self::start_among(&simulation.runtime(), disk, count, Around::Nobody).await
+        Self::start_with_topology(&simulation.runtime(), disk, count, Topology::Standalone).await
     }
 
     /// Starts a node with the given topology.
-    pub async fn start_among(
+    pub async fn start_with_topology(
         runtime: &Runtime,
         disk: &SimDisk,
         count: usize,
-        around: Around,
+        topology: Topology,
     ) -> Result<Self, String> {
-        if let Around::Linked(id, _) = &around
+        if let Topology::Linked(id, _) = &topology
             && *id != NodeId(1)
         {
             let identity = Identity { token: id.0, cluster: 0, node: *id };
@@ -198,18 +201,18 @@ impl Node {
         }
         let entries = disk.list("wal").await.map_err(|error| error.to_string())?;
         let wals: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
-        let (gate, checkpoints) = checkpoints(count);
+        let (gate, checkpoints) = startup_barriers(count);
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| flume::unbounded()).unzip();
-        let (started, ends) = flume::unbounded();
-        let catalogue_way = flume::unbounded();
-        let place = if let Around::Cluster(place) = &around { Some(place) } else { None };
-        let listener = place.map(|place| place.network.listen(place.address));
+        let (started, start_results) = flume::unbounded();
+        let meta_channel = flume::unbounded();
+        let member = if let Topology::Cluster(member) = &topology { Some(member) } else { None };
+        let listener = member.map(|member| member.network.listen(member.address));
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
-        let access = Access { secret, ..Access::default() };
-        let parts = MeshEnd::of_all(count).into_iter().zip(checkpoints).zip(receivers).enumerate();
-        for (core, ((end, checkpoint), receiver)) in parts {
+        let access = RpcAuth { secret, ..RpcAuth::default() };
+        let parts = MeshEndpoint::create_all(count).into_iter().zip(checkpoints).zip(receivers).enumerate();
+        for (core, ((mesh_end, barrier), receiver)) in parts {
             let setup = CoreSetup {
-                end,
+                endpoint: mesh_end,
                 write_timeout: WRITE_TIMEOUT,
                 store: StoreSetup {
                     wal_id: core as u64,
@@ -226,71 +229,87 @@ impl Node {
                     // Fewer than the number of files, so that files are closed and reopened.
                     files_open_max: 4,
                 },
-                catalogue: CatalogueExchange { senders: senders.clone(), receiver },
-                checkpoint,
-                replayed: ReplayGauges::new(count),
+                metadata: MetadataExchange { senders: senders.clone(), receiver },
+                barrier,
+                replay_progress: ReplayGauges::new(count),
             };
             let disks = Disks { data: disk.clone(), meta: disk.clone() };
-            let address = || place.map_or_else(|| "sim".to_owned(), |place| place.address.to_string());
-            let about = About {
+            let address = || member.map_or_else(|| "sim".to_owned(), |member| member.address.to_string());
+            let descriptor = NodeDescriptor {
                 http_address: address(),
                 tcp_address: address(),
                 is_meta: true,
                 is_data: true,
                 cores: count as u32,
             };
-            let calls = Calls::new(&catalogue_way);
-            let peers = place.map(|place| {
-                let connector = Rc::new(place.network.connector(place.address.ip()));
-                let greeter = Greeter::new(runtime.clone(), connector, access.clone());
-                rpc_listener::start(greeter, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls)).0
+            let calls = RpcDispatcher::new(&meta_channel);
+            let peers = member.map(|member| {
+                let connector = Rc::new(member.network.connector(member.address.ip()));
+                let handshaker = Handshaker::new(runtime.clone(), connector, access.clone());
+                rpc_listener::start(handshaker, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls))
+                    .0
             });
-            let neighbours = peers.as_ref().zip(place).filter(|_| core == 0).map(|(peers, place)| {
-                let dropped = Rc::new(|why| panic!("{why}"));
-                rpc_listener::neighbours(runtime, peers, &place.join, catalogue_way.1.clone(), dropped)
+            let bootstrap_peers = peers.as_ref().zip(member).filter(|_| core == 0).map(|(peers, member)| {
+                let dropped = Rc::new(|reason| panic!("{reason}"));
+                rpc_listener::bootstrap_peers(runtime, peers, &member.join, meta_channel.1.clone(), dropped)
             });
-            let (started, above) = (started.clone(), Rc::<Above>::default());
-            let (failed, own) = (setup.checkpoint.failed(), runtime.clone());
+            let (started, services) = (started.clone(), Rc::<CoreServices>::default());
+            let (failed, core_runtime) = (setup.barrier.failure_reporter(), runtime.clone());
             runtime.spawn(Priority::Control, async move {
-                let result = start(&own, disks, setup, &about, neighbours, Rc::clone(&above) as _).await;
+                let result = start(
+                    &core_runtime,
+                    disks,
+                    setup,
+                    &descriptor,
+                    bootstrap_peers,
+                    Rc::clone(&services) as _,
+                )
+                .await;
                 if let Err(error) = &result {
                     failed(error);
                 }
-                let _ = started.send((core, result, above, peers, calls));
+                let _ = started.send((core, result, services, peers, calls));
             });
         }
-        for _ in 0..GATES {
-            gate.open_once().await?;
+        for _ in 0..BARRIER_COUNT {
+            gate.release_all().await?;
         }
-        let config = config(place.and_then(|place| place.hints_age));
+        let config = config(member.and_then(|member| member.hint_max_age));
         let mut cores: Vec<Option<NodeCore>> = (0..count).map(|_| None).collect();
         for _ in 0..count {
-            let (at, result, above, peers, calls) =
-                ends.recv_async().await.map_err(|error| error.to_string())?;
+            let (at, result, services, peers, calls) =
+                start_results.recv_async().await.map_err(|error| error.to_string())?;
             let Started { core, meta } = result?;
-            let writer = Rc::new(Writer::new(Owners::new(core.cores.clone(), 0)));
+            let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
             let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer), core.query_bytes());
-            let _ = above.writer.set(Rc::clone(&writer));
-            let _ = above.executor.set(executor.clone());
-            if let Around::Linked(_, others) = &around {
+            let _ = services.writer.set(Rc::clone(&writer));
+            let _ = services.executor.set(executor.clone());
+            if let Topology::Linked(_, others) = &topology {
                 executor.join(Rc::clone(others));
             }
             if let Some(peers) = peers {
-                let _ = above.peers.set((core.cores.clone(), peers.clone()));
-                above.follow_nodes();
-                let writes = Writes::new(core.cores.clone(), Rc::new(peers.clone()));
+                let _ = services.peers.set((core.cores.clone(), peers.clone()));
+                services.update_peers();
+                let writes = ReplicaService::new(core.cores.clone(), Rc::new(peers.clone()));
                 let (owners, disk) = (writer.backend(), disk.clone());
-                let joined =
-                    rpc_listener::join(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
+                let joined = rpc_listener::attach_to_cluster(
+                    &core.cores,
+                    &executor,
+                    owners,
+                    &config,
+                    peers,
+                    disk,
+                    meta.clone(),
+                );
                 let hints = joined.await.map_err(|error| error.to_string())?;
-                calls.begin(writes.noting_gaps(&hints), executor.clone());
+                calls.enable_data_rpcs(writes.with_gap_store(&hints), executor.clone());
             }
             cores[at] = Some(NodeCore { core, writer, executor, meta });
         }
         Ok(Self { cores: cores.into_iter().flatten().collect() })
     }
 
-    pub fn count(&self) -> usize {
+    pub fn core_count(&self) -> usize {
         self.cores.len()
     }
 
@@ -304,10 +323,10 @@ impl Node {
 
     /// Writes a body as if a client had sent it to this core.
     pub async fn write(&self, core: usize, body: &str) -> Result<(), WriteError> {
-        self.write_at(Consistency::One, core, body).await
+        self.write_with_consistency(Consistency::One, core, body).await
     }
 
-    pub async fn write_at(
+    pub async fn write_with_consistency(
         &self,
         consistency: Consistency,
         core: usize,
@@ -331,27 +350,27 @@ impl Node {
     }
 
     /// Runs a statement as if a client had sent it to this core.
-    pub async fn query(&self, core: usize, text: &str) -> Result<Collected, String> {
+    pub async fn query(&self, core: usize, text: &str) -> Result<CollectingSink, String> {
         let query = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
-        let asked = Asked { database: "db".to_owned(), ..Asked::default() };
-        let mut collected = Collected::default();
+        let context = RequestContext { database: "db".to_owned(), ..RequestContext::default() };
+        let mut collected = CollectingSink::default();
         for statement in query.statements {
-            let statement = asked.resolve(statement);
-            let run = self.cores[core].executor.execute(&statement, &asked, &mut collected);
+            let statement = context.resolve(statement);
+            let run = self.cores[core].executor.execute(&statement, &context, &mut collected);
             run.await.map_err(|error| error.to_string())?;
         }
         Ok(collected)
     }
 
     /// Returns all rows of the measurement that the oracle checks.
-    pub async fn read_all(&self, core: usize) -> Result<Stored, String> {
+    pub async fn read_all(&self, core: usize) -> Result<StoredPoints, String> {
         self.read_all_and_warnings(core).await.map(|(stored, _)| stored)
     }
 
-    pub async fn read_all_and_warnings(&self, core: usize) -> Result<(Stored, usize), String> {
-        let answer = self.query(core, "SELECT v, f, s FROM m GROUP BY sid").await?;
-        let mut stored = Stored::new();
-        for series in &answer.series {
+    pub async fn read_all_and_warnings(&self, core: usize) -> Result<(StoredPoints, usize), String> {
+        let result = self.query(core, "SELECT v, f, s FROM m GROUP BY sid").await?;
+        let mut stored = StoredPoints::new();
+        for series in &result.series {
             let tag = String::from_utf8_lossy(&series.tags[0].1).into_owned();
             let sid: u64 = tag.parse().map_err(|_| format!("unexpected series {tag:?}"))?;
             for at in 0..series.rows() {
@@ -362,32 +381,32 @@ impl Node {
                 stored.insert((sid, *time as u64), (*v, *f, String::from_utf8_lossy(s).into_owned()));
             }
         }
-        Ok((stored, answer.messages.len()))
+        Ok((stored, result.messages.len()))
     }
 
     /// Returns the number of batches queued as hints since startup.
-    pub fn hints_kept(&self) -> u64 {
+    pub fn hints_queued(&self) -> u64 {
         let mut counters = Default::default();
-        self.cores.iter().for_each(|core| core.writer.backend().count(&mut counters));
+        self.cores.iter().for_each(|core| core.writer.backend().add_hint_counters(&mut counters));
         counters.hints_kept
     }
 
     /// Returns the error of each core that currently rejects writes.
-    pub async fn troubles(&self) -> Vec<String> {
-        let mut troubles = Vec::new();
+    pub async fn write_errors(&self) -> Vec<String> {
+        let mut errors = Vec::new();
         let cores = &self.cores[0].core.cores;
-        for core in 0..self.count() {
-            if let Err(error) = cores.ask(core, CoreRequest::CheckWritable).await {
-                troubles.push(error.to_string());
+        for core in 0..self.core_count() {
+            if let Err(error) = cores.execute(core, CoreRequest::CheckWritable).await {
+                errors.push(error.to_string());
             }
         }
-        troubles
+        errors
     }
 
     /// Checks that the peak memory of compactions and snapshots exceeded their pool by at most one step.
     pub async fn check_pools(&self) -> Result<(), String> {
         let cores = &self.cores[0].core.cores;
-        for core in 0..self.count() {
+        for core in 0..self.core_count() {
             let Ok(CoreReply::Stats(stats)) = cores.call(core, CoreRequest::Stats).await else {
                 return Err(format!("core {core} did not return its statistics"));
             };
@@ -401,11 +420,11 @@ impl Node {
 
     /// Shuts the node down cleanly.
     pub async fn close(self) -> Result<(), String> {
-        let told = |error: tidemark_engine::Error| error.to_string();
+        let to_message = |error: tidemark_engine::Error| error.to_string();
         for NodeCore { core, meta, .. } in self.cores {
-            core.close(CLOSE_MAX).await.map_err(told)?;
+            core.close(CLOSE_TIMEOUT).await.map_err(to_message)?;
             if let Some(meta) = meta {
-                meta.close().await.map_err(told)?;
+                meta.close().await.map_err(to_message)?;
             }
         }
         Ok(())

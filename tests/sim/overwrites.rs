@@ -5,14 +5,14 @@ use tidemark_query::result::Cell;
 
 use crate::cluster::NODES;
 use crate::outages::node;
-use crate::repair::simulated;
+use crate::repair::simulate_cluster;
 
 const CORES: usize = 3;
 
 /// Simulated time does not advance between these writes, like a coarse clock between ticks.
 #[test]
-fn the_later_write_through_one_node_wins_on_whichever_core_it_comes() {
-    simulated(async |world| {
+fn later_write_through_a_node_wins_on_any_core() {
+    simulate_cluster(async |world| {
         for at in 0..NODES {
             world.start(at, CORES).await.expect("starts");
         }
@@ -21,10 +21,13 @@ fn the_later_write_through_one_node_wins_on_whichever_core_it_comes() {
         for value in 0..30 {
             // Use descending cores, because the higher core wins when timestamps are equal.
             let core = CORES - 1 - value as usize % CORES;
-            first.write_at(Consistency::All, core, &format!("m v={value}i 1")).await.expect("written");
+            first
+                .write_with_consistency(Consistency::All, core, &format!("m v={value}i 1"))
+                .await
+                .expect("written");
             for at in 0..NODES {
-                let answer = node(&world, at).query(0, "SELECT v FROM m").await.expect("query succeeds");
-                assert_eq!(answer.series[0].values[1].get(0), Cell::Integer(value), "node {}", at + 1);
+                let result = node(&world, at).query(0, "SELECT v FROM m").await.expect("query succeeds");
+                assert_eq!(result.series[0].values[1].get(0), Cell::Integer(value), "node {}", at + 1);
             }
         }
     });

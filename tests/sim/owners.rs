@@ -4,9 +4,10 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use tidemark::cluster::replication::remote_write::{
-    Taken, Writes, fields_from, put_batch, put_fields, taken_from,
+    ReplicaService, ReplicaWriteResult, decode_fields_response, decode_write_results, encode_batch,
+    encode_fields_request,
 };
-use tidemark::cluster::{Access, Call, Greeter, Peers};
+use tidemark::cluster::{Handshaker, Peers, RpcAuth, RpcMethod};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::batch::put_value;
@@ -29,49 +30,50 @@ pub fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
 }
 
 #[test]
-fn a_shard_takes_what_another_node_sends_and_says_why_it_does_not() {
+fn replica_stores_remote_writes_or_reports_why_not() {
     let simulation = Simulation::new(5);
-    let own = simulation.clone();
+    let sim = simulation.clone();
     simulation.block_on(async move {
-        let node = Node::start(&own, &SimDisk::new(5), 2).await.expect("starts");
+        let node = Node::start(&sim, &SimDisk::new(5), 2).await.expect("starts");
         node.query(0, "CREATE DATABASE db").await.expect("created");
         node.write(0, "m v=1i 1").await.expect("written");
         let cores = node.cores().clone();
         let connector = Network::new(5, Faults::default()).connector(IpAddr::from([10, 0, 0, 1]));
-        let greeter = Greeter::new(own.runtime(), Rc::new(connector), Access::default());
-        let writes = Writes::new(cores.clone(), Rc::new(Peers::start(greeter, false)));
+        let handshaker = Handshaker::new(sim.runtime(), Rc::new(connector), RpcAuth::default());
+        let writes = ReplicaService::new(cores.clone(), Rc::new(Peers::start(handshaker, false)));
         let key = SeriesKey::build(b"m", &[]);
         let data = cores.view().current();
         let group = data.retention_policy("db", "").expect("a policy").group_at(2).expect("a group").clone();
         let shard = group.shard_for(key.hash());
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
-            put_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
-            let answer = writes.serve(Call::Write, &body).await.expect("valid write request");
-            taken_from(&answer, 1).expect("one result").remove(0)
+            encode_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
+            let response = writes.serve(RpcMethod::Write, &body).await.expect("valid write request");
+            decode_write_results(&response, 1).expect("one result").remove(0)
         };
-        assert_eq!(send("v", shard.epoch).await, Taken::Stored);
-        assert_eq!(send("v", shard.epoch - 1).await, Taken::Moved(shard.epoch));
-        let answer = node.query(1, "SELECT v FROM m").await.expect("query succeeds");
-        assert_eq!(answer.series[0].rows(), 2);
+        assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::Stored);
+        assert_eq!(send("v", shard.epoch - 1).await, ReplicaWriteResult::OwnersChanged(shard.epoch));
+        let response = node.query(1, "SELECT v FROM m").await.expect("query succeeds");
+        assert_eq!(response.series[0].rows(), 2);
 
         // A field type introduced by a remote write is enforced from then on.
-        assert_eq!(send("w", shard.epoch).await, Taken::Stored);
-        let told = node.write(1, "m w=\"text\" 3").await.expect_err("type conflict").to_string();
-        assert!(told.contains("already exists as type integer"), "{told}");
+        assert_eq!(send("w", shard.epoch).await, ReplicaWriteResult::Stored);
+        let error = node.write(1, "m w=\"text\" 3").await.expect_err("type conflict").to_string();
+        assert!(error.contains("already exists as type integer"), "{error}");
         let field = |name: &str, field_type| FieldDefinition {
             measurement: b"m".to_vec(),
             field: name.into(),
             field_type,
         };
-        let asked = put_fields(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
-        let answer = writes.serve(Call::RegisterFields, &asked).await.expect("valid request");
-        let held = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
-        assert_eq!(fields_from(&answer), Ok(held));
+        let request =
+            encode_fields_request(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
+        let response = writes.serve(RpcMethod::RegisterFields, &request).await.expect("valid request");
+        let registered = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
+        assert_eq!(decode_fields_response(&response), Ok(registered));
 
         node.query(0, &format!("DROP SHARD {}", shard.id)).await.expect("dropped");
-        assert_eq!(send("v", shard.epoch).await, Taken::Gone);
-        assert!(writes.serve(Call::Write, b"no batch").await.is_none());
+        assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::ShardDropped);
+        assert!(writes.serve(RpcMethod::Write, b"no batch").await.is_none());
         node.close().await.expect("closes");
     });
 }

@@ -9,15 +9,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::{or, yield_now};
-use tidemark::cluster::{Answer, Call, CallError, NodeState, Nodes, Pieces};
+use tidemark::cluster::{NodeState, Nodes, Responder, ResponseStream, RpcError, RpcMethod};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
-use tidemark_meta::{Command, Data, PendingDelete};
-use tidemark_query::result::{Cell as Shown, Collected};
+use tidemark_meta::{ClusterMeta, Command, PendingDelete};
+use tidemark_query::result::{Cell as Shown, CollectingSink};
 use tidemark_runtime::sim::Simulation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use crate::node::{Around, Node};
+use crate::node::{Node, Topology};
 
 /// A fake network that connects the nodes.
 struct Network {
@@ -25,12 +25,12 @@ struct Network {
     nodes: RefCell<BTreeMap<NodeId, Rc<Node>>>,
     down: RefCell<BTreeSet<NodeId>>,
     /// Number of response chunks to deliver before connections break, or `None` for no limit.
-    pieces_left: Cell<Option<u64>>,
+    chunks_left: Cell<Option<u64>>,
     /// Blocks the delivery of scan chunks while set.
-    is_held: Cell<bool>,
+    scans_blocked: Cell<bool>,
     /// Number of requests currently being served.
-    working: Cell<usize>,
-    asked: Cell<usize>,
+    in_flight: Cell<usize>,
+    request_count: Cell<usize>,
 }
 
 /// One node's connection to the fake network.
@@ -39,79 +39,83 @@ struct Link {
     this: NodeId,
 }
 
-type Sent = Result<Vec<u8>, CallError>;
+type RpcResult = Result<Vec<u8>, RpcError>;
 
-struct Received {
-    pieces: flume::Receiver<Sent>,
+struct ReceivedChunks {
+    chunks: flume::Receiver<RpcResult>,
     /// Dropping this sender cancels the request on the serving node.
-    _end: flume::Sender<()>,
+    _cancel: flume::Sender<()>,
     network: Rc<Network>,
-    time: Duration,
+    timeout: Duration,
     is_scan: bool,
 }
 
-struct Sending(flume::Sender<Sent>);
+struct ResponseSender(flume::Sender<RpcResult>);
 
-fn broken() -> CallError {
-    CallError::Unknown("the connection broke".to_owned())
+fn connection_broken() -> RpcError {
+    RpcError::Unknown("the connection broke".to_owned())
 }
 
-impl Answer for Sending {
-    fn send(&mut self, piece: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), CallError>> + '_>> {
-        Box::pin(async move { self.0.send_async(Ok(piece)).await.map_err(|_| broken()) })
+impl Responder for ResponseSender {
+    fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
+        Box::pin(async move { self.0.send_async(Ok(chunk)).await.map_err(|_| connection_broken()) })
     }
 
     fn unsupported(&mut self) {
-        let _ = self.0.try_send(Err(CallError::Unsupported));
+        let _ = self.0.try_send(Err(RpcError::Unsupported));
     }
 }
 
-impl Pieces for Received {
-    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, CallError>> + '_>> {
+impl ResponseStream for ReceivedChunks {
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>> {
         Box::pin(async {
-            while self.is_scan && self.network.is_held.get() {
+            while self.is_scan && self.network.scans_blocked.get() {
                 self.network.runtime.sleep(Duration::from_millis(10)).await;
             }
-            let left = &self.network.pieces_left;
+            let left = &self.network.chunks_left;
             if left.get() == Some(0) {
-                return Err(broken());
+                return Err(connection_broken());
             }
             left.set(left.get().map(|left| left - 1));
-            match self.network.runtime.timeout(self.time, self.pieces.recv_async()).await {
-                Some(piece) => piece.ok().transpose(),
-                None => Err(CallError::Unknown("response timed out".to_owned())),
+            match self.network.runtime.timeout(self.timeout, self.chunks.recv_async()).await {
+                Some(chunk) => chunk.ok().transpose(),
+                None => Err(RpcError::Unknown("response timed out".to_owned())),
             }
         })
     }
 }
 
 impl Nodes for Link {
-    fn this(&self) -> NodeId {
+    fn local_id(&self) -> NodeId {
         self.this
     }
 
     fn state(&self, node: NodeId) -> NodeState {
         match self.network.down.borrow().contains(&node) {
-            true => NodeState::Silent,
+            true => NodeState::Unreachable,
             false => NodeState::Up { reply_ns: 200_000 },
         }
     }
 
     /// Always fails, because all nodes in these tests know each other from the start.
-    fn call_at(&self, address: String, _: Call, _: Vec<u8>, _: Duration) -> LocalFuture<Sent> {
-        Box::pin(
-            async move { Err(CallError::NotSent(format!("joining through {address} is not simulated"))) },
-        )
+    fn call_at(&self, address: String, _: RpcMethod, _: Vec<u8>, _: Duration) -> LocalFuture<RpcResult> {
+        Box::pin(async move { Err(RpcError::NotSent(format!("joining through {address} is not simulated"))) })
     }
 
-    fn follow(&self, _: NodeId, _: &Data) {}
+    fn update_membership(&self, _: NodeId, _: &ClusterMeta) {}
 
-    fn call(&self, node: NodeId, call: Call, body: Vec<u8>, time: Duration) -> LocalFuture<Sent> {
-        let pieces = self.stream(node, call, body, time);
+    fn call(
+        &self,
+        node: NodeId,
+        call: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<RpcResult> {
+        let chunks = self.stream(node, call, body, timeout);
         Box::pin(async move {
-            let (mut pieces, mut all) = (pieces.await?, Vec::new());
-            while let Some(mut piece) = pieces.next().await? {
-                all.append(&mut piece);
+            let (mut chunks, mut all) = (chunks.await?, Vec::new());
+            while let Some(mut chunk) = chunks.next().await? {
+                all.append(&mut chunk);
             }
             Ok(all)
         })
@@ -120,30 +124,35 @@ impl Nodes for Link {
     fn stream(
         &self,
         node: NodeId,
-        call: Call,
+        call: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
-    ) -> LocalFuture<Result<Box<dyn Pieces>, CallError>> {
+        timeout: Duration,
+    ) -> LocalFuture<Result<Box<dyn ResponseStream>, RpcError>> {
         let network = Rc::clone(&self.network);
         Box::pin(async move {
             if network.down.borrow().contains(&node) {
-                return Err(CallError::NotSent("connection refused".to_owned()));
+                return Err(RpcError::NotSent("connection refused".to_owned()));
             }
-            let asked = network.nodes.borrow().get(&node).cloned().expect("a node of the cluster");
-            let ((sender, pieces), (end, ended)) = (flume::bounded(1), flume::bounded::<()>(0));
-            network.asked.set(network.asked.get() + 1);
-            network.working.set(network.working.get() + 1);
-            let core = network.asked.get() % asked.count();
-            let working = Rc::clone(&network);
+            let target = network.nodes.borrow().get(&node).cloned().expect("a node of the cluster");
+            let ((sender, chunks), (cancel, canceled)) = (flume::bounded(1), flume::bounded::<()>(0));
+            network.request_count.set(network.request_count.get() + 1);
+            network.in_flight.set(network.in_flight.get() + 1);
+            let core = network.request_count.get() % target.core_count();
+            let shared = Rc::clone(&network);
             network.runtime.spawn(Priority::Query, async move {
-                let ended = async {
-                    let _ = ended.recv_async().await;
+                let canceled = async {
+                    let _ = canceled.recv_async().await;
                 };
-                or(asked.executor(core).serve(call, body, Box::new(Sending(sender))), ended).await;
-                working.working.set(working.working.get() - 1);
+                or(target.executor(core).serve(call, body, Box::new(ResponseSender(sender))), canceled).await;
+                shared.in_flight.set(shared.in_flight.get() - 1);
             });
-            Ok(Box::new(Received { pieces, _end: end, network, time, is_scan: call == Call::Scan })
-                as Box<dyn Pieces>)
+            Ok(Box::new(ReceivedChunks {
+                chunks,
+                _cancel: cancel,
+                network,
+                timeout,
+                is_scan: call == RpcMethod::Scan,
+            }) as Box<dyn ResponseStream>)
         })
     }
 }
@@ -165,7 +174,7 @@ fn body() -> String {
 struct Cluster {
     network: Rc<Network>,
     /// A standalone node with all the data, which provides the expected results.
-    whole: Rc<Node>,
+    reference: Rc<Node>,
 }
 
 impl Cluster {
@@ -175,15 +184,15 @@ impl Cluster {
             runtime: simulation.runtime(),
             nodes: RefCell::default(),
             down: RefCell::default(),
-            pieces_left: Cell::new(None),
-            is_held: Cell::new(false),
-            working: Cell::new(0),
-            asked: Cell::new(0),
+            chunks_left: Cell::new(None),
+            scans_blocked: Cell::new(false),
+            in_flight: Cell::new(0),
+            request_count: Cell::new(0),
         });
         for this in (1..=NODES).map(NodeId) {
             let link = Rc::new(Link { network: Rc::clone(&network), this });
             let (runtime, disk) = (simulation.runtime(), SimDisk::new(this.0));
-            let node = Node::start_among(&runtime, &disk, 2, Around::Linked(this, link)).await;
+            let node = Node::start_with_topology(&runtime, &disk, 2, Topology::Linked(this, link)).await;
             let node = node.expect("node starts");
             for id in (1..=NODES).map(NodeId) {
                 let (http_address, tcp_address) = (format!("n{id}:8086"), format!("n{id}:8088"));
@@ -200,26 +209,30 @@ impl Cluster {
             fill(&node, replicas).await;
             network.nodes.borrow_mut().insert(this, Rc::new(node));
         }
-        let whole = Node::start(simulation, &SimDisk::new(9), 2).await.expect("node starts");
-        fill(&whole, 1).await;
-        Self { network, whole: Rc::new(whole) }
+        let reference = Node::start(simulation, &SimDisk::new(9), 2).await.expect("node starts");
+        fill(&reference, 1).await;
+        Self { network, reference: Rc::new(reference) }
     }
 
-    async fn ask(&self, node: u64, text: &str) -> Result<Collected, String> {
+    async fn query(&self, node: u64, text: &str) -> Result<CollectingSink, String> {
         let node = Rc::clone(&self.network.nodes.borrow()[&NodeId(node)]);
         node.query(0, text).await
     }
 
     async fn check(&self, queries: &[&str]) {
         for text in queries {
-            let want = shown(&self.whole.query(0, text).await.expect(text));
+            let want = format_rows(&self.reference.query(0, text).await.expect(text));
             assert!(!want.is_empty(), "{text} returned no rows");
             let is_down = |node: &u64| self.network.down.borrow().contains(&NodeId(*node));
             for node in (1..=NODES).filter(|node| !is_down(node)) {
                 // The second run uses the caches that the first one filled.
                 for _ in 0..2 {
-                    let answer = self.ask(node, text).await;
-                    assert_eq!(answer.map(|answer| shown(&answer)), Ok(want.clone()), "{text} at {node}");
+                    let result = self.query(node, text).await;
+                    assert_eq!(
+                        result.map(|result| format_rows(&result)),
+                        Ok(want.clone()),
+                        "{text} at {node}"
+                    );
                 }
             }
         }
@@ -238,9 +251,9 @@ async fn write(node: &Node, body: &str) {
     }
 }
 
-pub fn shown(answer: &Collected) -> Vec<String> {
+pub fn format_rows(result: &CollectingSink) -> Vec<String> {
     let mut rows = Vec::new();
-    for series in &answer.series {
+    for series in &result.series {
         let head = format!("{:?} {:?}", series.name, series.tags);
         let row = |row| {
             format!("{head} {:?}", series.values.iter().map(|cells| cells.get(row)).collect::<Vec<_>>())
@@ -282,19 +295,19 @@ fn with_cluster<F: Future<Output = ()> + 'static>(
     test: impl FnOnce(Rc<Cluster>) -> F + 'static,
 ) {
     let simulation = Simulation::new(replicas.into());
-    let nodes = simulation.clone();
-    simulation.block_on(async move { test(Rc::new(Cluster::start(&nodes, replicas).await)).await });
+    let sim = simulation.clone();
+    simulation.block_on(async move { test(Rc::new(Cluster::start(&sim, replicas).await)).await });
 }
 
 #[test]
-fn every_node_answers_as_one_that_has_all_data() {
+fn every_node_matches_a_single_node_with_all_data() {
     for replicas in 1..=3 {
         with_cluster(replicas, |cluster| async move { cluster.check(&QUERIES).await });
     }
 }
 
 #[test]
-fn with_two_copies_one_node_may_be_gone() {
+fn queries_tolerate_one_node_down_with_two_replicas() {
     with_cluster(2, |cluster| async move {
         for node in 1..=NODES {
             cluster.network.down.replace(BTreeSet::from([NodeId(node)]));
@@ -304,11 +317,11 @@ fn with_two_copies_one_node_may_be_gone() {
 }
 
 #[test]
-fn a_time_that_no_node_answers_for_fails_the_statement_and_is_named() {
+fn unavailable_time_range_is_named_in_the_error() {
     with_cluster(1, |cluster| async move {
         cluster.network.down.replace(BTreeSet::from([NodeId(2)]));
         for text in ["SELECT v FROM m WHERE time < 100h", "SELECT count(v) FROM m", "SHOW SERIES"] {
-            let error = cluster.ask(1, text).await.map(|answer| shown(&answer)).unwrap_err();
+            let error = cluster.query(1, text).await.map(|result| format_rows(&result)).unwrap_err();
             assert!(error.starts_with("data from 1969-12-29T00:00:00Z to 1970-01-"), "{error}");
             assert!(error.ends_with("no replica is available (node 2: connection refused)"), "{error}");
         }
@@ -316,15 +329,15 @@ fn a_time_that_no_node_answers_for_fails_the_statement_and_is_named() {
 }
 
 #[test]
-fn an_answer_that_breaks_off_is_no_answer() {
+fn truncated_response_fails_the_query() {
     with_cluster(1, |cluster| async move {
-        let want = shown(&cluster.ask(1, "SELECT * FROM m").await.expect("query succeeds"));
+        let want = format_rows(&cluster.query(1, "SELECT * FROM m").await.expect("query succeeds"));
         // Break the connection later each time, until the query succeeds.
-        for pieces in 0.. {
-            cluster.network.pieces_left.set(Some(pieces));
-            match cluster.ask(1, "SELECT * FROM m").await {
-                Ok(answer) => {
-                    assert!(pieces > 0 && shown(&answer) == want);
+        for chunks in 0.. {
+            cluster.network.chunks_left.set(Some(chunks));
+            match cluster.query(1, "SELECT * FROM m").await {
+                Ok(result) => {
+                    assert!(chunks > 0 && format_rows(&result) == want);
                     break;
                 }
                 Err(error) => assert!(error.contains("cannot be read: "), "{error}"),
@@ -334,118 +347,119 @@ fn an_answer_that_breaks_off_is_no_answer() {
 }
 
 #[test]
-fn what_is_new_on_one_node_is_seen_through_every_other_at_once() {
+fn new_series_and_fields_are_visible_on_all_nodes() {
     with_cluster(1, |cluster| async move {
         let mut nodes: Vec<Rc<Node>> = cluster.network.nodes.borrow().values().cloned().collect();
-        nodes.push(Rc::clone(&cluster.whole));
-        for turn in 0..6 {
-            let line = format!("m,host=new{turn},turn=t{turn} f{turn}={turn} {turn}");
+        nodes.push(Rc::clone(&cluster.reference));
+        for round in 0..6 {
+            let line = format!("m,host=new{round},turn=t{round} f{round}={round} {round}");
             for node in &nodes {
                 write(node, &line).await;
             }
-            let of_new = format!("SELECT * FROM m WHERE host = 'new{turn}'");
-            cluster.check(&[&of_new, "SHOW FIELD KEYS", "SELECT * FROM m LIMIT 9"]).await;
+            let select_new = format!("SELECT * FROM m WHERE host = 'new{round}'");
+            cluster.check(&[&select_new, "SHOW FIELD KEYS", "SELECT * FROM m LIMIT 9"]).await;
         }
     });
 }
 
 #[test]
-fn a_query_that_is_dropped_ends_on_every_node() {
+fn dropped_query_is_canceled_on_every_node() {
     with_cluster(1, |cluster| async move {
         let network = &cluster.network;
         let is_working = async {
-            while network.working.get() == 0 {
+            while network.in_flight.get() == 0 {
                 yield_now().await;
             }
             true
         };
-        let is_done = async { cluster.ask(1, "SELECT * FROM m").await.is_err() };
+        let is_done = async { cluster.query(1, "SELECT * FROM m").await.is_err() };
         assert!(or(is_working, is_done).await, "the query finished before it was dropped");
         network.runtime.sleep(Duration::from_millis(250)).await;
-        assert_eq!(network.working.get(), 0);
+        assert_eq!(network.in_flight.get(), 0);
     });
 }
 
 #[test]
-fn a_query_is_listed_and_ended_from_every_node() {
+fn query_can_be_listed_and_killed_from_any_node() {
     with_cluster(1, |cluster| async move {
         let network = &cluster.network;
-        network.is_held.set(true);
+        network.scans_blocked.set(true);
         let (done, outcome) = flume::bounded(1);
-        let (asking, runtime) = (Rc::clone(&cluster), network.runtime.clone());
+        let (client, runtime) = (Rc::clone(&cluster), network.runtime.clone());
         network.runtime.spawn(Priority::Query, async move {
-            let answer = asking.ask(2, "SELECT v FROM m").await;
-            let _ = done.send((answer.map(|_| ()), runtime.monotonic_ms()));
+            let result = client.query(2, "SELECT v FROM m").await;
+            let _ = done.send((result.map(|_| ()), runtime.monotonic_ms()));
         });
         network.runtime.sleep(Duration::from_millis(100)).await;
-        let listed = cluster.ask(3, "SHOW QUERIES").await.expect("a list").series.remove(0);
+        let listed = cluster.query(3, "SHOW QUERIES").await.expect("a list").series.remove(0);
         let cells = |row| listed.values.iter().map(|cells| cells.get(row)).collect::<Vec<_>>();
         let rows: Vec<Vec<Shown>> = (0..listed.rows()).map(cells).collect();
         let running = rows.iter().find(|row| row[3] == Shown::text("SELECT v FROM m")).expect("it is listed");
         assert_eq!(running[1..3], [Shown::Integer(2), Shown::text("n2:8088")]);
         let Shown::Integer(id) = running[0] else { panic!("{running:?}") };
-        let nobody = cluster.ask(1, &format!("KILL QUERY {id} ON \"n3\"")).await.unwrap_err();
-        assert_eq!(nobody, format!("no such query id: {id}"));
+        let error = cluster.query(1, &format!("KILL QUERY {id} ON \"n3\"")).await.unwrap_err();
+        assert_eq!(error, format!("no such query id: {id}"));
         let killed_ms = network.runtime.monotonic_ms();
-        cluster.ask(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("killed");
-        let (answer, ended_ms) = outcome.recv_async().await.expect("query result");
-        assert_eq!(answer, Err("query interrupted".to_owned()));
+        cluster.query(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("killed");
+        let (result, ended_ms) = outcome.recv_async().await.expect("query result");
+        assert_eq!(result, Err("query interrupted".to_owned()));
         assert!(ended_ms - killed_ms < 250);
         network.runtime.sleep(Duration::from_millis(250)).await;
-        assert_eq!(network.working.get(), 0);
+        assert_eq!(network.in_flight.get(), 0);
     });
 }
 
 #[test]
-fn a_delete_is_carried_out_everywhere_whoever_waits_for_it_and_made_up_for_by_who_was_away() {
+fn delete_survives_client_disconnect_and_node_outage() {
     with_cluster(2, |cluster| async move {
-        let looks = ["SELECT count(v) FROM m", "SELECT count(v) FROM m GROUP BY host", "SHOW SERIES"];
+        let queries = ["SELECT count(v) FROM m", "SELECT count(v) FROM m GROUP BY host", "SHOW SERIES"];
         let delete = |host| format!("DELETE FROM m WHERE host = 'h{host}'");
-        cluster.ask(1, &delete(1)).await.expect("deleted");
-        cluster.whole.query(0, &delete(1)).await.expect("deleted");
-        cluster.check(&looks).await;
+        cluster.query(1, &delete(1)).await.expect("deleted");
+        cluster.reference.query(0, &delete(1)).await.expect("deleted");
+        cluster.check(&queries).await;
         // The client disconnects as soon as the delete has started.
-        let (of_two, text) = (Rc::clone(&cluster.network.nodes.borrow()[&NodeId(2)]), delete(2));
-        let is_pending = || !of_two.cores().view().current().pending_deletes.is_empty();
-        let begun = async {
+        let (second_node, text) = (Rc::clone(&cluster.network.nodes.borrow()[&NodeId(2)]), delete(2));
+        let is_pending = || !second_node.cores().view().current().pending_deletes.is_empty();
+        let delete_started = async {
             // Sleep occasionally, because simulated time does not advance while a task is runnable.
-            for turn in 1.. {
+            for round in 1.. {
                 if is_pending() {
                     break;
                 }
-                match turn % 1_000 {
+                match round % 1_000 {
                     0 => cluster.network.runtime.sleep(Duration::from_micros(1)).await,
                     _ => yield_now().await,
                 }
             }
             true
         };
-        let is_done = async { of_two.query(0, &text).await.is_err() };
-        assert!(or(begun, is_done).await, "the delete finished before the client disconnected");
-        cluster.whole.query(0, &text).await.expect("deleted");
+        let is_done = async { second_node.query(0, &text).await.is_err() };
+        assert!(or(delete_started, is_done).await, "the delete finished before the client disconnected");
+        cluster.reference.query(0, &text).await.expect("deleted");
         cluster.network.runtime.sleep(Duration::from_secs(1)).await;
         assert!(!is_pending());
-        cluster.check(&looks).await;
+        cluster.check(&queries).await;
         cluster.network.down.replace(BTreeSet::from([NodeId(3)]));
-        cluster.ask(1, &delete(3)).await.expect("deleted");
-        cluster.whole.query(0, &delete(3)).await.expect("deleted");
-        cluster.check(&looks).await;
+        cluster.query(1, &delete(3)).await.expect("deleted");
+        cluster.reference.query(0, &delete(3)).await.expect("deleted");
+        cluster.check(&queries).await;
         let (one, three) = {
             let nodes = cluster.network.nodes.borrow();
             (Rc::clone(&nodes[&NodeId(1)]), Rc::clone(&nodes[&NodeId(3)]))
         };
         let missed = one.cores().view().current().pending_deletes[0].clone();
-        assert_eq!((&missed.left[..], missed.is_answered), (&[NodeId(3)][..], true));
+        assert_eq!((&missed.remaining[..], missed.is_acknowledged), (&[NodeId(3)][..], true));
 
         // The third node recovers, and its metadata receives the pending delete.
         cluster.network.down.replace(BTreeSet::new());
-        let PendingDelete { version, asked, target, .. } = missed;
-        let started = three.cores().propose(Command::StartDelete { version, asked, target }).await;
+        let PendingDelete { version, coordinator: asked, target, .. } = missed;
+        let started =
+            three.cores().propose(Command::StartDelete { version, coordinator: asked, target }).await;
         let (id, done) = (started.expect("started").id, vec![NodeId(1), NodeId(2)]);
-        three.cores().propose(Command::NoteDelete { id, done }).await.expect("recorded");
-        for gone in [1, 2] {
-            cluster.network.down.replace(BTreeSet::from([NodeId(gone)]));
-            cluster.check(&looks).await;
+        three.cores().propose(Command::AcknowledgeDelete { id, done }).await.expect("recorded");
+        for down_node in [1, 2] {
+            cluster.network.down.replace(BTreeSet::from([NodeId(down_node)]));
+            cluster.check(&queries).await;
         }
         assert!(three.cores().view().current().pending_deletes.is_empty());
     });

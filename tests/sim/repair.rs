@@ -8,40 +8,40 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::SeriesKey;
 use tidemark_engine::store::ShardWrite;
 
-use crate::cluster::{NODES, World, with_a_deep_stack};
+use crate::cluster::{NODES, World, with_large_stack};
 use crate::owners::row;
 
 pub const ROWS: i64 = 2_000;
 
 /// Starts three nodes and writes one series to a historical shard.
-pub async fn begin(world: &World, copies: usize) {
+pub async fn start_with_data(world: &World, replicas: usize) {
     for at in 0..NODES {
         world.start(at, 1).await.expect("starts");
     }
     let first = world.running(0).expect("node is running").node;
-    first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {copies}")).await.expect("created");
+    first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await.expect("created");
     let lines: String =
         (0..ROWS).map(|at| format!("m v={}i {}\n", at * 7_919 % 10_007, at * 1_000)).collect();
-    first.write_at(Consistency::All, 0, &lines).await.expect("written");
+    first.write_with_consistency(Consistency::All, 0, &lines).await.expect("written");
 }
 
 /// Waits until every node returns `rows` values for a field. Panics after `timeout`.
-pub async fn all_have(world: &World, field: &str, rows: i64, time: Duration) {
+pub async fn wait_for_rows(world: &World, field: &str, rows: i64, timeout: Duration) {
     let runtime = world.simulation.runtime();
-    let end_ns = runtime.monotonic_ns() + time.as_nanos() as u64;
+    let deadline_ns = runtime.monotonic_ns() + timeout.as_nanos() as u64;
     loop {
-        let mut answers = Vec::new();
+        let mut counts = Vec::new();
         for at in 0..NODES {
             let node = world.running(at).expect("node is running").node;
-            let answer = node.query(0, &format!("SELECT {field} FROM m")).await;
-            answers.push(
-                answer.map(|answer| answer.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
+            let result = node.query(0, &format!("SELECT {field} FROM m")).await;
+            counts.push(
+                result.map(|result| result.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
             );
         }
-        if answers.iter().all(|answer| *answer == Ok(rows)) {
+        if counts.iter().all(|result| *result == Ok(rows)) {
             return;
         }
-        assert!(runtime.monotonic_ns() < end_ns, "{answers:?}");
+        assert!(runtime.monotonic_ns() < deadline_ns, "{counts:?}");
         runtime.sleep(Duration::from_secs(1)).await;
     }
 }
@@ -50,16 +50,18 @@ fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.files().into_iter().filter(|(path, _)| path.starts_with("data/") && path.ends_with(".tsm")).collect()
 }
 
-pub fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) -> T + Send + 'static) {
-    with_a_deep_stack(move || {
+pub fn simulate_cluster<T: Future<Output = ()> + 'static>(
+    test: impl FnOnce(Rc<World>) -> T + Send + 'static,
+) {
+    with_large_stack(move || {
         let world = World::new(1);
         world.simulation.clone().block_on(test(world));
     });
 }
 
 #[test]
-fn nodes_that_join_later_get_their_share_of_what_is_there() {
-    simulated(async |world| {
+fn shards_are_rebalanced_to_new_nodes() {
+    simulate_cluster(async |world| {
         world.start(0, 2).await.expect("starts");
         let first = world.running(0).expect("node is running").node;
         first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
@@ -72,15 +74,17 @@ fn nodes_that_join_later_get_their_share_of_what_is_there() {
         }
         let shards = || {
             let data = first.cores().view().current();
-            let held = data.nodes.iter().map(|node| data.shards_of(node.id).count());
-            (held.collect::<Vec<_>>(), data.live_shards().any(|(_, shard)| shard.moves()))
+            let shard_counts = data.nodes.iter().map(|node| data.shards_of(node.id).count());
+            (shard_counts.collect::<Vec<_>>(), data.live_shards().any(|(_, shard)| shard.is_moving()))
         };
         let runtime = world.simulation.runtime();
         for _ in 0..600 {
             runtime.sleep(Duration::from_secs(1)).await;
-            all_have(&world, "v", ROWS, Duration::ZERO).await;
-            let (held, is_moving) = shards();
-            if !is_moving && held.iter().max() <= held.iter().min().map(|least| least + 1).as_ref() {
+            wait_for_rows(&world, "v", ROWS, Duration::ZERO).await;
+            let (shard_counts, is_moving) = shards();
+            if !is_moving
+                && shard_counts.iter().max() <= shard_counts.iter().min().map(|least| least + 1).as_ref()
+            {
                 return;
             }
         }
@@ -89,30 +93,30 @@ fn nodes_that_join_later_get_their_share_of_what_is_there() {
 }
 
 #[test]
-fn a_damaged_copy_is_replaced_with_another_ones() {
-    simulated(async |world| {
-        begin(&world, 3).await;
+fn corrupt_replica_is_restored_from_a_peer() {
+    simulate_cluster(async |world| {
+        start_with_data(&world, 3).await;
         world.simulation.runtime().sleep(Duration::from_secs(10)).await;
         world.kill(1, false);
         let disk = world.disk(1);
         let files = data_files(&disk);
         assert!(!files.is_empty());
-        files.iter().for_each(|(path, bytes)| disk.flip(path, bytes.len() / 2, 4));
-        let damaged = data_files(&disk);
+        files.iter().for_each(|(path, bytes)| disk.flip_bits(path, bytes.len() / 2, 4));
+        let corrupt = data_files(&disk);
         world.start(1, 1).await.expect("starts");
         // Other replicas serve the node's queries at first.
         world.simulation.runtime().sleep(Duration::from_secs(10)).await;
-        all_have(&world, "v", ROWS, Duration::from_secs(120)).await;
-        world.copied().await.expect("replication is restored");
-        all_have(&world, "v", ROWS, Duration::from_secs(1)).await;
-        assert!(data_files(&disk).iter().all(|file| !damaged.contains(file)), "corrupt files remain");
+        wait_for_rows(&world, "v", ROWS, Duration::from_secs(120)).await;
+        world.wait_for_replication().await.expect("replication is restored");
+        wait_for_rows(&world, "v", ROWS, Duration::from_secs(1)).await;
+        assert!(data_files(&disk).iter().all(|file| !corrupt.contains(file)), "corrupt files remain");
     });
 }
 
 #[test]
-fn copies_that_differ_are_put_together() {
-    simulated(async |world| {
-        begin(&world, 2).await;
+fn anti_entropy_repairs_divergent_replicas() {
+    simulate_cluster(async |world| {
+        start_with_data(&world, 2).await;
         let key = SeriesKey::build(b"m", &[]);
         let data = world.running(0).expect("node is running").node.cores().view().current();
         let policy = data.retention_policy("db", "").expect("a policy");
@@ -127,7 +131,7 @@ fn copies_that_differ_are_put_together() {
             let write = ShardWrite { shard: shard.id, group: group.id, batch };
             node.cores().write(0, vec![write]).await.expect("written");
         }
-        all_have(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
-        all_have(&world, "w", 1, Duration::from_secs(60)).await;
+        wait_for_rows(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
+        wait_for_rows(&world, "w", 1, Duration::from_secs(60)).await;
     });
 }

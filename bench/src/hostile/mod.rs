@@ -18,16 +18,16 @@ use hdrhistogram::Histogram;
 use crate::client::{Client, encode};
 use crate::process::{Process, stolen_ticks};
 use crate::report::Report;
-use crate::shiftable_body::Moving;
-use crate::workload::{self, Shape};
+use crate::shiftable_body::ShiftableBody;
+use crate::workload::{self, Workload};
 use crate::{Dialect, Target};
 use statements::Hostile;
 
 /// How many bytes at each end of a response are searched for the expected strings.
-const LOOKED_AT: usize = 400;
+const EXCERPT_BYTES: usize = 400;
 /// How many of the slowest batches are reported, and how many characters of the concurrent query are shown.
-const SLOWEST: usize = 8;
-const SHOWN: usize = 60;
+const SLOWEST_BATCHES: usize = 8;
+const STATEMENT_CHARS: usize = 60;
 
 #[derive(Args)]
 pub struct Options {
@@ -35,7 +35,7 @@ pub struct Options {
     target: Target,
     /// The workload to write.
     #[command(flatten)]
-    shape: Shape,
+    shape: Workload,
     /// Lines per batch.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
@@ -54,18 +54,18 @@ pub struct Options {
 }
 
 /// The query index that signals that all queries have finished.
-const NO_MORE: usize = usize::MAX;
+const QUERIES_DONE: usize = usize::MAX;
 
 /// Batch acknowledgement latencies, in microseconds.
-struct Written {
-    took_us: Histogram<u64>,
+struct WriteStats {
+    latency_us: Histogram<u64>,
     /// The latency of each batch, with the index of the most recently started query.
     batches: Vec<(u64, usize)>,
 }
 
-impl Written {
+impl WriteStats {
     fn new() -> Self {
-        Self { took_us: Histogram::new(3).expect("three digits are valid"), batches: Vec::new() }
+        Self { latency_us: Histogram::new(3).expect("three digits are valid"), batches: Vec::new() }
     }
 }
 
@@ -73,7 +73,7 @@ impl Written {
 struct Writer<'a> {
     options: &'a Options,
     client: Client,
-    bodies: Vec<Moving>,
+    bodies: Vec<ShiftableBody>,
     written: usize,
     pass_ns: i64,
 }
@@ -81,28 +81,28 @@ struct Writer<'a> {
 impl<'a> Writer<'a> {
     fn new(options: &'a Options) -> Self {
         let shape = &options.shape;
-        let bodies = workload::generate(shape, options.batch).into_iter().map(Moving::new).collect();
+        let bodies = workload::generate(shape, options.batch).into_iter().map(ShiftableBody::new).collect();
         let pass_ns = i64::from(shape.steps) * i64::from(shape.interval) * 1_000_000_000;
         Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
     }
 
     /// Writes until `time` has elapsed or the queries have finished. `query` is the index of the running
     /// query.
-    fn write(&mut self, query: &AtomicUsize, time: Duration, written: &mut Written) -> Result<(), String> {
+    fn write(&mut self, query: &AtomicUsize, time: Duration, written: &mut WriteStats) -> Result<(), String> {
         let path = format!("/write?db={}", encode(&self.options.target.database));
         let started = Instant::now();
-        while query.load(Ordering::Relaxed) != NO_MORE && started.elapsed() < time {
+        while query.load(Ordering::Relaxed) != QUERIES_DONE && started.elapsed() < time {
             let (pass, at) = (self.written / self.bodies.len(), self.written % self.bodies.len());
             self.written += 1;
             let body = &mut self.bodies[at];
-            body.move_to(pass as i64 * self.pass_ns);
+            body.shift_timestamps(pass as i64 * self.pass_ns);
             let begun = Instant::now();
-            let answer = self.client.post(&path, "", &body.bytes)?;
-            let took_us = begun.elapsed().as_micros() as u64;
-            let _ = written.took_us.record(took_us);
-            written.batches.push((took_us, query.load(Ordering::Relaxed)));
-            if answer.status != 204 {
-                return Err(format!("{}: {}", answer.status, String::from_utf8_lossy(&answer.body)));
+            let response = self.client.post(&path, "", &body.bytes)?;
+            let latency_us = begun.elapsed().as_micros() as u64;
+            let _ = written.latency_us.record(latency_us);
+            written.batches.push((latency_us, query.load(Ordering::Relaxed)));
+            if response.status != 204 {
+                return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
             }
             std::thread::sleep(Duration::from_millis(self.options.pause_ms));
         }
@@ -112,17 +112,17 @@ impl<'a> Writer<'a> {
 
 /// The first and last bytes of a response.
 #[derive(Default)]
-struct Ends {
+struct Excerpt {
     begin: Vec<u8>,
     end: Vec<u8>,
 }
 
-impl Ends {
-    fn take(&mut self, piece: &[u8]) {
-        let room = LOOKED_AT.saturating_sub(self.begin.len());
-        self.begin.extend_from_slice(&piece[..piece.len().min(room)]);
-        self.end.extend_from_slice(&piece[piece.len().saturating_sub(LOOKED_AT)..]);
-        self.end.drain(..self.end.len().saturating_sub(LOOKED_AT));
+impl Excerpt {
+    fn push(&mut self, chunk: &[u8]) {
+        let free = EXCERPT_BYTES.saturating_sub(self.begin.len());
+        self.begin.extend_from_slice(&chunk[..chunk.len().min(free)]);
+        self.end.extend_from_slice(&chunk[chunk.len().saturating_sub(EXCERPT_BYTES)..]);
+        self.end.drain(..self.end.len().saturating_sub(EXCERPT_BYTES));
     }
 
     fn text(&self) -> String {
@@ -135,21 +135,21 @@ fn prepare(options: &Options) -> Result<(), String> {
     client.query("", &format!("DROP DATABASE \"{database}\""))?;
     client.query("", &format!("CREATE DATABASE \"{database}\""))?;
     for body in statements::data() {
-        let answer = client.post(&format!("/write?db={}", encode(database)), "", body.as_bytes())?;
-        if answer.status != 204 {
-            return Err(format!("{}: {}", answer.status, String::from_utf8_lossy(&answer.body)));
+        let response = client.post(&format!("/write?db={}", encode(database)), "", body.as_bytes())?;
+        if response.status != 204 {
+            return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
         }
     }
     Ok(())
 }
 
-fn shown(statement: &str) -> String {
-    statement.chars().take(SHOWN).collect()
+fn abbreviate(statement: &str) -> String {
+    statement.chars().take(STATEMENT_CHARS).collect()
 }
 
 /// Runs every query once and stores the index of the current one in `query`. `forms` holds the form-encoded
 /// statements.
-fn ask_all(
+fn run_queries(
     options: &Options,
     queries: &[Hostile],
     forms: &[String],
@@ -159,11 +159,11 @@ fn ask_all(
     let path = format!("/query?db={}", encode(&options.target.database));
     for (at, ((statement, texts), form)) in queries.iter().zip(forms).enumerate() {
         query.store(at, Ordering::Relaxed);
-        let (header, mut ends) = ("Content-Type: application/x-www-form-urlencoded\r\n", Ends::default());
-        let status = client.post_streaming(&path, header, form.as_bytes(), &mut |piece| ends.take(piece))?;
+        let (header, mut ends) = ("Content-Type: application/x-www-form-urlencoded\r\n", Excerpt::default());
+        let status = client.post_streaming(&path, header, form.as_bytes(), &mut |chunk| ends.push(chunk))?;
         let text = ends.text();
         if !texts.iter().any(|wanted| text.contains(wanted)) {
-            return Err(format!("{}: {status}: {text}", shown(statement)));
+            return Err(format!("{}: {status}: {text}", abbreviate(statement)));
         }
     }
     Ok(())
@@ -180,20 +180,20 @@ pub fn run(options: &Options) -> Result<(), String> {
     let forms: Vec<String> =
         queries.iter().map(|(statement, _)| format!("q={}", encode(statement))).collect();
     // Warm up, because the first writes create files, pool buffers and cluster metadata.
-    writer.write(&query, Duration::from_secs(2), &mut Written::new())?;
-    let (mut alone, mut beside) = (Written::new(), Written::new());
+    writer.write(&query, Duration::from_secs(2), &mut WriteStats::new())?;
+    let (mut alone, mut concurrent) = (WriteStats::new(), WriteStats::new());
     let (mut time_of_queries, mut stolen) = (Duration::ZERO, 0);
     for _ in 0..options.rounds {
         query.store(0, Ordering::Relaxed);
         writer.write(&query, Duration::from_secs(options.seconds) / options.rounds, &mut alone)?;
         let (begun, stolen_before) = (Instant::now(), stolen_ticks());
-        let (written, asked) = std::thread::scope(|scope| {
-            let writing = scope.spawn(|| writer.write(&query, Duration::MAX, &mut beside));
-            let asked = ask_all(options, &queries, &forms, &query);
-            query.store(NO_MORE, Ordering::Relaxed);
-            (writing.join().expect("the writing thread panicked"), asked)
+        let (written, query_result) = std::thread::scope(|scope| {
+            let writing = scope.spawn(|| writer.write(&query, Duration::MAX, &mut concurrent));
+            let query_result = run_queries(options, &queries, &forms, &query);
+            query.store(QUERIES_DONE, Ordering::Relaxed);
+            (writing.join().expect("the writing thread panicked"), query_result)
         });
-        asked.and(written)?;
+        query_result.and(written)?;
         time_of_queries += begun.elapsed();
         stolen += stolen_ticks() - stolen_before;
     }
@@ -203,23 +203,23 @@ pub fn run(options: &Options) -> Result<(), String> {
     report.text("server", &options.target.name);
     report.text("load", format!("{:?} {}, {} lines", options.shape.kind, options.shape.hosts, options.batch));
     report.count("queries", queries.len() as u64 * u64::from(options.rounds));
-    report.figure("seconds_of_queries", seconds);
+    report.number("seconds_of_queries", seconds);
     let ms = |took: &Histogram<u64>, quantile| took.value_at_quantile(quantile) as f64 / 1e3;
-    for (name, took) in [("alone", &alone.took_us), ("beside", &beside.took_us)] {
+    for (name, took) in [("alone", &alone.latency_us), ("beside", &concurrent.latency_us)] {
         report.count(&format!("batches_{name}"), took.len());
         for (part, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
-            report.figure(&format!("batch_ms_{part}_{name}"), ms(took, quantile));
+            report.number(&format!("batch_ms_{part}_{name}"), ms(took, quantile));
         }
     }
-    report.figure("batch_p99_times", ms(&beside.took_us, 0.99) / ms(&alone.took_us, 0.99));
-    report.figure("stolen_percent_of_a_cpu", stolen as f64 / seconds);
+    report.number("batch_p99_times", ms(&concurrent.latency_us, 0.99) / ms(&alone.latency_us, 0.99));
+    report.number("stolen_percent_of_a_cpu", stolen as f64 / seconds);
     if let Some(server) = &server {
-        report.figure("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
+        report.number("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
     }
-    beside.batches.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
-    for (took_us, at) in beside.batches.iter().take(SLOWEST) {
-        let statement = queries.get(*at).map_or_else(String::new, |(statement, _)| shown(statement));
-        report.text(&format!("{:.1} ms beside", *took_us as f64 / 1e3), statement);
+    concurrent.batches.sort_unstable_by_key(|(latency_us, _)| std::cmp::Reverse(*latency_us));
+    for (latency_us, at) in concurrent.batches.iter().take(SLOWEST_BATCHES) {
+        let statement = queries.get(*at).map_or_else(String::new, |(statement, _)| abbreviate(statement));
+        report.text(&format!("{:.1} ms beside", *latency_us as f64 / 1e3), statement);
     }
     report.print(options.json);
     Ok(())
@@ -230,12 +230,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_long_answer_the_two_ends_are_kept() {
-        let mut ends = Ends::default();
+    fn excerpt_keeps_both_ends_of_a_long_response() {
+        let mut ends = Excerpt::default();
         for at in 0..1_000 {
-            ends.take(format!("<{at}>").as_bytes());
+            ends.push(format!("<{at}>").as_bytes());
         }
         assert!(ends.text().starts_with("<0><1>") && ends.text().ends_with("<999>"));
-        assert_eq!((ends.begin.len(), ends.end.len()), (LOOKED_AT, LOOKED_AT));
+        assert_eq!((ends.begin.len(), ends.end.len()), (EXCERPT_BYTES, EXCERPT_BYTES));
     }
 }

@@ -16,12 +16,12 @@ const FIRST_LISTS: usize = 16;
 
 /// A paged vector of row lists. Every page except the last is full.
 #[derive(Debug, Default)]
-pub(super) struct Lists {
+pub(super) struct RowLists {
     pages: Vec<Vec<RowList>>,
     len: usize,
 }
 
-impl Lists {
+impl RowLists {
     /// Returns the number of lists. This is less than the index's length if the newest series have no rows in
     /// this generation.
     pub fn len(&self) -> usize {
@@ -46,9 +46,9 @@ impl Lists {
             let more = (len - self.len).min(PAGE_LISTS - used);
             let page = &mut self.pages[page_at];
             if used + more > page.capacity() {
-                let wanted =
+                let capacity =
                     if page_at == 0 { (used + more).max(2 * used).max(FIRST_LISTS) } else { PAGE_LISTS };
-                page.reserve_exact(wanted.min(PAGE_LISTS) - used);
+                page.reserve_exact(capacity.min(PAGE_LISTS) - used);
             }
             page.resize(used + more, RowList::default());
             self.len += more;
@@ -82,7 +82,7 @@ impl Lists {
     }
 }
 
-impl Index<SeriesPosition> for Lists {
+impl Index<SeriesPosition> for RowLists {
     type Output = RowList;
 
     #[inline]
@@ -91,7 +91,7 @@ impl Index<SeriesPosition> for Lists {
     }
 }
 
-impl IndexMut<SeriesPosition> for Lists {
+impl IndexMut<SeriesPosition> for RowLists {
     #[inline]
     fn index_mut(&mut self, position: SeriesPosition) -> &mut RowList {
         &mut self.pages[position as usize / PAGE_LISTS][position as usize % PAGE_LISTS]
@@ -107,9 +107,9 @@ mod tests {
     }
 
     #[test]
-    fn lists_keep_their_place_however_they_grow() {
+    fn growth_preserves_existing_lists() {
         for steps in [&[1usize, 2, 3, 17, 1023, 1024, 1025, 5000][..], &[5000], &[1024, 2048], &[0, 1]] {
-            let mut lists = Lists::default();
+            let mut lists = RowLists::default();
             for &len in steps {
                 let before = lists.len();
                 lists.grow_to(len);
@@ -128,9 +128,9 @@ mod tests {
     }
 
     #[test]
-    fn a_few_lists_take_little_and_many_no_more_than_a_page_beyond_their_own() {
+    fn memory_overhead_is_at_most_one_page() {
         let bytes_of = |len| {
-            let mut lists = Lists::default();
+            let mut lists = RowLists::default();
             lists.grow_to(len);
             lists.bytes() as usize
         };

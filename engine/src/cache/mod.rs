@@ -48,12 +48,12 @@ use crate::model::batch::{copy_values, value_length};
 use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
 use crate::model::{Batch, TimeRange, Version};
 use crate::prefetch::prefetch;
-use lists::Lists;
+use lists::RowLists;
 
-pub use newest::{Newest, Older, newest};
-pub use read::{Part, Walk};
-pub use row_stats::{Survey, rows_together};
-pub use transposed::ReusedRows;
+pub use newest::{NewestRows, OlderRows, newest};
+pub use read::{ReadSelection, RowCursor};
+pub use row_stats::{RowStats, max_rows_per_part};
+pub use transposed::RowBuffer;
 
 const PAGE_BITS: u32 = 16;
 const PAGE_BYTES: usize = 1 << PAGE_BITS;
@@ -64,14 +64,14 @@ const LONG_CHUNK_BYTES: usize = 640;
 const CHUNK_BYTES_MIN: usize = 40;
 const CHUNK_BYTES_MAX: usize = 4096;
 /// Number of rows whose lists are prefetched together.
-const APPENDED_TOGETHER: usize = 16;
+const PREFETCH_GROUP_ROWS: usize = 16;
 /// Maximum size of a row header, which consists of three varints.
 const ROW_HEADER_MAX: usize = 5 + 10 + 5;
 
 /// One generation of one shard's cache.
 #[derive(Debug)]
 pub struct Cache {
-    lists: Lists,
+    lists: RowLists,
     pages: Vec<Vec<u8>>,
     page_bytes: u64,
     /// Bytes allocated from the last page.
@@ -88,15 +88,15 @@ pub struct Cache {
     /// Minimum and maximum version of the inserted batches.
     versions: Option<(Version, Version)>,
     /// Whether new rows store their batch number.
-    keeps_versions: bool,
+    tracks_versions: bool,
     /// Batch versions, indexed by batch number.
-    numbered: Vec<Version>,
-    entered: Entered,
+    batch_versions: Vec<Version>,
+    first_seen: FirstSeen,
 }
 
 /// Series and shapes that got their first row in a generation.
 #[derive(Debug, Default)]
-pub struct Entered {
+pub struct FirstSeen {
     pub series: Vec<SeriesPosition>,
     pub shapes: Vec<ShapePosition>,
 }
@@ -105,7 +105,7 @@ pub struct Entered {
 #[derive(Debug, Clone, Copy, Default)]
 struct RowList {
     last_time: i64,
-    last_step: i64,
+    last_delta: i64,
     /// Addresses of the first and last chunks. 0 means none and is never allocated.
     head: u32,
     tail: u32,
@@ -137,64 +137,64 @@ const LONG: u32 = 1 << 31;
 
 /// A row waiting to be appended, with its series and shape resolved to index positions.
 #[derive(Debug, Clone, Copy, Default)]
-struct Placed<'a> {
+struct PendingRow<'a> {
     position: SeriesPosition,
     shape: ShapePosition,
     timestamp: i64,
     bytes: &'a [u8],
-    values: u32,
+    value_count: u32,
 }
 
 /// The index positions of a batch's series and shapes, valid in every generation of a shard. They are
 /// resolved once per batch, so that inserting a row needs no hash lookup.
-pub struct Places {
+pub struct BatchPositions {
     series: Vec<SeriesPosition>,
     /// Each shape's position and field count.
     shapes: Vec<(ShapePosition, u32)>,
     /// Number of series in the index.
-    series_known: usize,
+    index_len: usize,
 }
 
-impl Places {
+impl BatchPositions {
     /// Looks up the batch's series and shapes, adding new ones to the index.
-    pub fn of(index: &mut ActiveIndex, batch: &Batch) -> Self {
+    pub fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.positions_of(batch);
         let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
         let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
-        Self { series, shapes, series_known: index.len() }
+        Self { series, shapes, index_len: index.len() }
     }
 
     /// Returns the index position of entry `series` of the batch's series table.
-    pub fn of_series(&self, series: u32) -> SeriesPosition {
+    pub fn series_position(&self, series: u32) -> SeriesPosition {
         self.series[series as usize]
     }
 
     /// Returns the counts that inserting the whole batch would produce.
-    pub fn inserted(&self, batch: &Batch) -> Inserted {
-        let values_of = |shape: u32| u64::from(self.shapes[shape as usize].1);
+    pub fn insert_counts(&self, batch: &Batch) -> InsertCounts {
+        let field_count = |shape: u32| u64::from(self.shapes[shape as usize].1);
         let rows = batch.row_count() as u64;
         let values = match self.shapes.len() {
-            1 => rows * values_of(0),
-            _ => batch.rows().map(|row| values_of(row.shape)).sum(),
+            1 => rows * field_count(0),
+            _ => batch.rows().map(|row| field_count(row.shape)).sum(),
         };
-        Inserted { rows, values, ..Inserted::default() }
+        InsertCounts { rows, values, ..InsertCounts::default() }
     }
 }
 
 /// Row and value counts of an insert.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Inserted {
+pub struct InsertCounts {
     pub rows: u64,
     pub values: u64,
     /// Rows dropped because the generation or its index is full.
-    pub full: u64,
+    pub dropped: u64,
 }
 
-impl AddAssign for Inserted {
+impl AddAssign for InsertCounts {
     fn add_assign(&mut self, other: Self) {
         self.rows += other.rows;
         self.values += other.values;
-        self.full += other.full;
+        self.dropped += other.dropped;
     }
 }
 
@@ -207,7 +207,7 @@ impl Default for Cache {
 impl Cache {
     pub fn new() -> Self {
         Self {
-            lists: Lists::default(),
+            lists: RowLists::default(),
             pages: Vec::new(),
             page_bytes: 0,
             page_used: 0,
@@ -218,15 +218,15 @@ impl Cache {
             time_min: i64::MAX,
             time_max: i64::MIN,
             versions: None,
-            keeps_versions: false,
-            numbered: Vec::new(),
-            entered: Entered::default(),
+            tracks_versions: false,
+            batch_versions: Vec::new(),
+            first_seen: FirstSeen::default(),
         }
     }
 
     /// Returns the series and shapes that the last insert added. Call this after every insert.
-    pub fn take_entered(&mut self) -> Entered {
-        std::mem::take(&mut self.entered)
+    pub fn take_first_seen(&mut self) -> FirstSeen {
+        std::mem::take(&mut self.first_seen)
     }
 
     /// Returns the minimum and maximum version of the inserted batches.
@@ -235,22 +235,22 @@ impl Cache {
     }
 
     /// Resolves conflicting writes by version from now on. Existing rows count as older than all future rows.
-    pub fn keep_versions(&mut self) {
-        self.keeps_versions = true;
+    pub fn track_versions(&mut self) {
+        self.tracks_versions = true;
     }
 
     /// Returns the minimum and maximum batch version, or `None` if versions are not tracked.
-    pub fn versions_kept(&self) -> Option<(Version, Version)> {
-        self.versions.filter(|_| self.keeps_versions)
+    pub fn tracked_versions(&self) -> Option<(Version, Version)> {
+        self.versions.filter(|_| self.tracks_versions)
     }
 
     /// Prepares for a replay that may deliver a batch or delete with this version again.
     pub fn expect_version(&mut self, version: Version) {
-        self.keep_versions();
-        self.note_version(version);
+        self.track_versions();
+        self.record_version(version);
     }
 
-    fn note_version(&mut self, version: Version) {
+    fn record_version(&mut self, version: Version) {
         let (min, max) = self.versions.unwrap_or((version, version));
         self.versions = Some((min.min(version), max.max(version)));
     }
@@ -260,12 +260,12 @@ impl Cache {
         for field in &shape.fields {
             values = &values[value_length(values, field.field_type)?..];
         }
-        self.numbered.get(take_varint(&mut values)? as usize).copied()
+        self.batch_versions.get(take_varint(&mut values)? as usize).copied()
     }
 
     /// Returns the memory in use in bytes, excluding the active index.
     pub fn bytes(&self) -> u64 {
-        self.page_bytes + self.lists.bytes() + (self.numbered.capacity() * size_of::<Version>()) as u64
+        self.page_bytes + self.lists.bytes() + (self.batch_versions.capacity() * size_of::<Version>()) as u64
     }
 
     pub fn rows(&self) -> u64 {
@@ -291,93 +291,99 @@ impl Cache {
     }
 
     /// Returns whether every series and shape of the batch already has rows in this generation.
-    pub fn knows(&self, places: &Places) -> bool {
+    pub fn has_all_series_and_shapes(&self, positions: &BatchPositions) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
-        let is_known = |&(shape, _): &(ShapePosition, u32)| self.rows_of_shape(shape) > 0;
-        places.shapes.iter().all(is_known) && places.series.iter().all(|&position| has_rows(position))
+        let is_known = |&(shape, _): &(ShapePosition, u32)| self.shape_row_count(shape) > 0;
+        positions.shapes.iter().all(is_known) && positions.series.iter().all(|&position| has_rows(position))
     }
 
     /// Returns whether the batches fit even if every row needs a new chunk.
-    pub fn has_room_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
-        let most = |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
-        let wanted = batches.into_iter().map(|batch| most(batch) as u64).sum::<u64>();
-        self.page_bytes + PAGE_BYTES as u64 + wanted <= CACHE_GENERATION_BYTES_MAX
+    pub fn has_capacity_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
+        let worst_case_bytes =
+            |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
+        let needed = batches.into_iter().map(|batch| worst_case_bytes(batch) as u64).sum::<u64>();
+        self.page_bytes + PAGE_BYTES as u64 + needed <= CACHE_GENERATION_BYTES_MAX
     }
 
     /// Inserts all rows of a batch without checking field types.
-    pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> Inserted {
-        self.insert_some(batch, &Places::of(index, batch), |_| true)
+    pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> InsertCounts {
+        self.insert_filtered(batch, &BatchPositions::resolve(index, batch), |_| true)
     }
 
     /// Inserts the rows whose timestamps pass `filter`. Other rows are not counted in the result.
-    pub fn insert_some(&mut self, batch: &Batch, places: &Places, meant: impl Fn(i64) -> bool) -> Inserted {
+    pub fn insert_filtered(
+        &mut self,
+        batch: &Batch,
+        positions: &BatchPositions,
+        filter: impl Fn(i64) -> bool,
+    ) -> InsertCounts {
         let version = batch.version();
-        self.note_version(version);
-        if !self.keeps_versions {
-            return self.insert_rows::<false>(batch, places, meant, 0);
+        self.record_version(version);
+        if !self.tracks_versions {
+            return self.insert_rows::<false>(batch, positions, filter, 0);
         }
-        if self.numbered.last() != Some(&version) {
-            self.numbered.push(version);
+        if self.batch_versions.last() != Some(&version) {
+            self.batch_versions.push(version);
         }
-        let number = self.numbered.len() as u64 - 1;
-        self.insert_rows::<true>(batch, places, meant, number)
+        let number = self.batch_versions.len() as u64 - 1;
+        self.insert_rows::<true>(batch, positions, filter, number)
     }
 
     /// Inserts rows, storing the batch number `number` in each if `NUMBERED` is set.
     fn insert_rows<const NUMBERED: bool>(
         &mut self,
         batch: &Batch,
-        places: &Places,
-        meant: impl Fn(i64) -> bool,
+        positions: &BatchPositions,
+        filter: impl Fn(i64) -> bool,
         number: u64,
-    ) -> Inserted {
-        let mut inserted = Inserted::default();
-        let Places { series, shapes, series_known } = places;
+    ) -> InsertCounts {
+        let mut inserted = InsertCounts::default();
+        let BatchPositions { series, shapes, index_len: series_known } = positions;
         if self.lists.len() < *series_known {
             self.lists.grow_to(*series_known);
         }
         let mut rows = batch.rows();
-        let mut group = [Placed::default(); APPENDED_TOGETHER];
+        let mut group = [PendingRow::default(); PREFETCH_GROUP_ROWS];
         loop {
             let mut count = 0;
-            while count < APPENDED_TOGETHER {
+            while count < PREFETCH_GROUP_ROWS {
                 let Some(row) = rows.next() else { break };
-                if !meant(row.timestamp) {
+                if !filter(row.timestamp) {
                     continue;
                 }
                 let (shape, values) = shapes[row.shape as usize];
                 let position = series[row.series as usize];
                 if position == NO_POSITION {
-                    inserted.full += 1;
+                    inserted.dropped += 1;
                     continue;
                 }
                 self.lists.prefetch(position);
                 let (timestamp, bytes) = (row.timestamp, row.values);
-                group[count] = Placed { position, shape, timestamp, bytes, values };
+                group[count] = PendingRow { position, shape, timestamp, bytes, value_count: values };
                 count += 1;
             }
             let group = &group[..count];
             if group.is_empty() {
                 return inserted;
             }
-            for placed in group {
-                let list = &self.lists[placed.position];
+            for pending in group {
+                let list = &self.lists[pending.position];
                 if let Some(page) = self.pages.get((list.tail >> PAGE_BITS) as usize) {
                     let tail = list.tail as usize & (PAGE_BYTES - 1);
                     prefetch(page, tail + list.tail_used as usize);
-                    if placed.timestamp <= list.last_time {
+                    if pending.timestamp <= list.last_time {
                         // An out-of-order row also updates the chunk header.
                         prefetch(page, tail);
                     }
                 }
             }
-            for placed in group {
-                let Placed { position, shape, timestamp, bytes, .. } = *placed;
+            for pending in group {
+                let PendingRow { position, shape, timestamp, bytes, .. } = *pending;
                 if self.append::<NUMBERED>(position, shape, timestamp, bytes, number) {
                     inserted.rows += 1;
-                    inserted.values += u64::from(placed.values);
+                    inserted.values += u64::from(pending.value_count);
                 } else {
-                    inserted.full += 1;
+                    inserted.dropped += 1;
                 }
             }
         }
@@ -400,19 +406,19 @@ impl Cache {
         // Update the list in place. Building a copy and storing it would stall on store forwarding.
         let mut list = &mut self.lists[position];
         let is_first = list.rows() == 0;
-        let mut starts_anew = is_first;
-        let former = if is_first { (self.base_time, 0) } else { (list.last_time, list.last_step) };
-        let (mut step, mut header) = RowHeader::of(shape, timestamp, former, values_length);
+        let mut restarts_deltas = is_first;
+        let previous = if is_first { (self.base_time, 0) } else { (list.last_time, list.last_delta) };
+        let (mut delta, mut header) = RowHeader::new(shape, timestamp, previous, values_length);
         if list.tail_used as usize + header.length() + values_length > list.tail_bytes as usize {
-            let mut longer = *list;
-            if !self.add_chunk(&mut longer, ROW_HEADER_MAX + values_length) {
+            let mut extended = *list;
+            if !self.add_chunk(&mut extended, ROW_HEADER_MAX + values_length) {
                 return false;
             }
             list = &mut self.lists[position];
-            *list = longer;
+            *list = extended;
             if list.has_long_tail() {
-                starts_anew = true;
-                (step, header) = RowHeader::first(shape, timestamp, self.base_time, values_length);
+                restarts_deltas = true;
+                (delta, header) = RowHeader::first(shape, timestamp, self.base_time, values_length);
             }
         }
         let length = header.length() + values_length;
@@ -430,7 +436,7 @@ impl Cache {
         list.tail_used += length as u32;
         if is_first {
             self.series += 1;
-            self.entered.series.push(position);
+            self.first_seen.series.push(position);
         } else if timestamp <= list.last_time {
             list.rows |= OUT_OF_ORDER;
             if list.has_long_tail() && list.last_row as usize > LONG_HEADER_BYTES {
@@ -438,7 +444,7 @@ impl Cache {
             }
         }
         // The first row's delta is relative to the base time, so it does not predict the next delta.
-        list.last_step = if starts_anew { 0 } else { step };
+        list.last_delta = if restarts_deltas { 0 } else { delta };
         list.last_time = timestamp;
         list.rows += 1;
         self.rows += 1;
@@ -447,7 +453,7 @@ impl Cache {
         }
         self.shape_rows[shape as usize] += 1;
         if self.shape_rows[shape as usize] == 1 {
-            self.entered.shapes.push(shape);
+            self.first_seen.shapes.push(shape);
         }
         self.time_min = self.time_min.min(timestamp);
         self.time_max = self.time_max.max(timestamp);
@@ -458,19 +464,19 @@ impl Cache {
     /// full.
     #[inline(never)]
     fn add_chunk(&mut self, list: &mut RowList, length: usize) -> bool {
-        let wanted = (2 * list.tail_bytes as usize).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
-        let bytes = wanted.max(CHUNK_HEADER_BYTES + length);
+        let preferred = (2 * list.tail_bytes as usize).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+        let bytes = preferred.max(CHUNK_HEADER_BYTES + length);
         let is_long = bytes >= LONG_CHUNK_BYTES;
         let bytes = if is_long { bytes.max(LONG_HEADER_BYTES + length) } else { bytes };
         let Some(address) = self.allocate(bytes) else { return false };
         let span = self.tail_span(list);
         if is_long {
-            let time_max = self.time_max_of(list, span);
+            let time_max = self.list_time_max(list, span);
             let chunk = self.chunk_mut(address);
             chunk[4..8].copy_from_slice(&LONG.to_le_bytes());
             chunk[8..12].copy_from_slice(&list.tail.to_le_bytes());
             chunk[16..24].copy_from_slice(&time_max.to_le_bytes());
-            put_span(chunk, (i64::MAX, i64::MIN));
+            write_span(chunk, (i64::MAX, i64::MIN));
         }
         if list.tail == 0 {
             list.head = address;
@@ -492,15 +498,15 @@ impl Cache {
             None => chunk[4..8].copy_from_slice(&used.to_le_bytes()),
             Some((min, max)) => {
                 chunk[4..8].copy_from_slice(&(used | LONG).to_le_bytes());
-                put_span(chunk, (min, max));
+                write_span(chunk, (min, max));
             }
         }
     }
 
     /// Allocates `bytes` zeroed bytes within one page and returns their address, which is never 0.
     fn allocate(&mut self, bytes: usize) -> Option<u32> {
-        let has_room = self.pages.last().is_some_and(|page| self.page_used + bytes <= page.len());
-        if !has_room {
+        let fits = self.pages.last().is_some_and(|page| self.page_used + bytes <= page.len());
+        if !fits {
             if self.pages.is_empty() {
                 // Page 0 stays empty, so that no address is 0.
                 self.pages.push(Vec::new());
@@ -532,7 +538,7 @@ impl Cache {
     }
 
     /// Returns the number of rows with this shape, including duplicate timestamps.
-    pub fn rows_of_shape(&self, shape: ShapePosition) -> u64 {
+    pub fn shape_row_count(&self, shape: ShapePosition) -> u64 {
         self.shape_rows.get(shape as usize).copied().unwrap_or(0)
     }
 
@@ -556,19 +562,19 @@ impl Cache {
             return 0;
         }
         let list = self.lists[position];
-        let mut kept: Vec<(ShapePosition, i64, Vec<u8>)> = Vec::new();
+        let mut retained: Vec<(ShapePosition, i64, Vec<u8>)> = Vec::new();
         let mut shapes: Vec<ShapePosition> = Vec::with_capacity(count);
-        self.each_row(list, None, |shape, timestamp, values| {
+        self.for_each_row(list, None, |shape, timestamp, values| {
             shapes.push(shape);
             let is_older = || {
                 let version = || self.version_of(&index.shapes()[shape as usize], values);
                 before.is_none_or(|before| version().is_none_or(|version| version < before))
             };
             if !time.contains(timestamp) || !is_older() {
-                kept.push((shape, timestamp, values.to_vec()));
+                retained.push((shape, timestamp, values.to_vec()));
             }
         });
-        if kept.len() == count {
+        if retained.len() == count {
             return 0;
         }
         // Rewrite the remaining rows. The old chunks are not reclaimed until the snapshot.
@@ -578,20 +584,20 @@ impl Cache {
         for shape in shapes {
             self.shape_rows[shape as usize] -= 1;
         }
-        let removed = count - kept.len();
-        for (shape, timestamp, values) in kept {
+        let removed = count - retained.len();
+        for (shape, timestamp, values) in retained {
             // `values` still ends with the batch number, if the row had one.
             self.append::<false>(position, shape, timestamp, &values, 0);
         }
         // The series is not new, and positions may be reassigned before the next `take_first_seen`.
-        self.entered = Entered::default();
+        self.first_seen = FirstSeen::default();
         removed as u64
     }
 
     /// Migrates to the empty index `to`, which must have the same shapes, and adds the series that have rows
     /// to it.
     pub fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
-        let mut lists = Lists::default();
+        let mut lists = RowLists::default();
         for (position, list) in self.lists.iter().enumerate() {
             if list.rows() == 0 {
                 continue;
@@ -610,7 +616,7 @@ impl Cache {
 }
 
 #[inline]
-fn take(bytes: &mut &[u8]) -> u64 {
+fn expect_varint(bytes: &mut &[u8]) -> u64 {
     take_varint(bytes).expect("BUG: malformed row in the cache")
 }
 
@@ -623,11 +629,11 @@ fn le_i64(bytes: &[u8], at: usize) -> i64 {
 }
 
 /// Reads the minimum and maximum timestamp from a long chunk's header.
-fn span_of(chunk: &[u8]) -> (i64, i64) {
+fn read_span(chunk: &[u8]) -> (i64, i64) {
     (le_i64(chunk, 24), le_i64(chunk, 32))
 }
 
-fn put_span(chunk: &mut [u8], (min, max): (i64, i64)) {
+fn write_span(chunk: &mut [u8], (min, max): (i64, i64)) {
     chunk[24..32].copy_from_slice(&min.to_le_bytes());
     chunk[32..40].copy_from_slice(&max.to_le_bytes());
 }
@@ -635,48 +641,48 @@ fn put_span(chunk: &mut [u8], (min, max): (i64, i64)) {
 /// Records in a long tail chunk that the timestamp decreased from `from` to `to`. Together with the chunk's
 /// first and last rows, this determines its [`tail_span`](Cache::tail_span).
 fn widen_tail(chunk: &mut [u8], from: i64, to: i64) {
-    let (min, max) = span_of(chunk);
-    put_span(chunk, (min.min(to), max.max(from)));
+    let (min, max) = read_span(chunk);
+    write_span(chunk, (min.min(to), max.max(from)));
 }
 
 /// A row header before encoding. It is encoded directly into the page, because copying from a temporary
 /// buffer would stall on store forwarding.
 struct RowHeader {
     shape: u64,
-    change: u64,
-    values: u64,
+    delta_of_delta: u64,
+    values_len: u64,
 }
 
 impl RowHeader {
     /// Returns the row's timestamp delta and header, given the previous row's timestamp and delta.
     #[inline(always)]
-    fn of(
+    fn new(
         shape: ShapePosition,
         timestamp: i64,
-        (time, last_step): (i64, i64),
+        (time, last_delta): (i64, i64),
         values_length: usize,
     ) -> (i64, Self) {
-        let step = timestamp.wrapping_sub(time);
-        let (shape, change) = (u64::from(shape) + 1, zigzag(step.wrapping_sub(last_step)));
-        (step, Self { shape, change, values: values_length as u64 })
+        let delta = timestamp.wrapping_sub(time);
+        let (shape, delta_of_delta) = (u64::from(shape) + 1, zigzag(delta.wrapping_sub(last_delta)));
+        (delta, Self { shape, delta_of_delta, values_len: values_length as u64 })
     }
 
     /// Returns the timestamp delta and header for the first row of a long chunk.
     #[cold]
     fn first(shape: ShapePosition, timestamp: i64, base_time: i64, values_length: usize) -> (i64, Self) {
-        Self::of(shape, timestamp, (base_time, 0), values_length)
+        Self::new(shape, timestamp, (base_time, 0), values_length)
     }
 
     /// Returns the encoded length in bytes.
     #[inline(always)]
     fn length(&self) -> usize {
-        varints_length([self.shape, self.change, self.values])
+        varints_length([self.shape, self.delta_of_delta, self.values_len])
     }
 
     /// Encodes the header at the start of `out`, which must be large enough.
     #[inline(always)]
     fn write(&self, out: &mut [u8]) {
-        write_varints(out, &mut 0, [self.shape, self.change, self.values]);
+        write_varints(out, &mut 0, [self.shape, self.delta_of_delta, self.values_len]);
     }
 }
 

@@ -4,8 +4,8 @@
 
 use std::cmp::Reverse;
 
-use super::read::Walk;
-use super::transposed::Transposed;
+use super::read::RowCursor;
+use super::transposed::Transposer;
 use super::{Cache, RowList};
 use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
 use crate::model::{Rows, TimeRange};
@@ -18,24 +18,24 @@ const NEWEST_FACTOR: usize = 4;
 /// the caller reads the whole series.
 const CHUNKS_MAX: usize = 16;
 /// Maximum number of chunks to skip because all their rows are older than the current candidates.
-const PASSED_MAX: usize = 512;
+const SKIPPED_CHUNKS_MAX: usize = 512;
 
 /// Maximum number of chunks to visit when only one row is requested.
-const CHUNKS_MAX_OF_ONE: usize = 8;
+const SINGLE_ROW_CHUNKS_MAX: usize = 8;
 
 /// The newest rows of a series and a summary of the others.
 #[derive(Debug)]
-pub struct Newest {
+pub struct NewestRows {
     /// Sorted by timestamp and deduplicated.
     pub rows: Rows,
-    pub older: Older,
+    pub older: OlderRows,
     /// Number of rows decoded during the search.
-    pub looked_at: usize,
+    pub rows_scanned: usize,
 }
 
 /// A summary of the rows that are older than those in [`NewestRows`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Older {
+pub struct OlderRows {
     /// Inclusive bounds on the timestamps.
     pub time_min: i64,
     pub time_max: i64,
@@ -44,14 +44,14 @@ pub struct Older {
 }
 
 /// The state of the backward search in one generation.
-struct Looked<'a> {
+struct GenerationSearch<'a> {
     cache: &'a Cache,
     generation: usize,
     list: RowList,
     /// A cursor and end address for each run of chunks decoded so far, last chunk first.
-    walks: Vec<(Walk, u32)>,
+    cursors: Vec<(RowCursor, u32)>,
     /// The next chunk to visit, if any, and the maximum timestamp in that chunk and all earlier ones.
-    before: Option<(u32, i64)>,
+    next_chunk: Option<(u32, i64)>,
 }
 
 /// Returns the newest rows within `time` across `caches` (oldest generation first), with the fields in
@@ -65,64 +65,64 @@ pub fn newest(
     time: TimeRange,
     wanted: &[Vec<u8>],
     rows: usize,
-) -> Option<Newest> {
+) -> Option<NewestRows> {
     let count: usize = caches.iter().map(|cache| cache.row_count(position)).sum();
     if count <= NEWEST_FACTOR * NEWEST_ROWS {
         return None;
     }
     if rows == 1
-        && let Some(last) = last(caches, index, position, time, wanted)
+        && let Some(last) = single_newest(caches, index, position, time, wanted)
     {
         return Some(last);
     }
-    let mut seen = Seen::default();
-    let mut all: Vec<Looked<'_>> =
-        caches.iter().enumerate().map(|(at, cache)| Looked::new(cache, at, position)).collect();
+    let mut candidates = Candidates::default();
+    let mut searches: Vec<GenerationSearch<'_>> =
+        caches.iter().enumerate().map(|(at, cache)| GenerationSearch::new(cache, at, position)).collect();
     // Continue in the generation that may contain the newest unvisited row.
-    while let Some((at, time_max)) = all
+    while let Some((at, time_max)) = searches
         .iter()
         .enumerate()
-        .filter_map(|(at, looked)| Some((at, looked.before?.1)))
+        .filter_map(|(at, search)| Some((at, search.next_chunk?.1)))
         .max_by_key(|(_, time_max)| *time_max)
     {
-        if time_max < time.start || seen.newest_from().is_some_and(|from| from > time_max) {
+        if time_max < time.start || candidates.newest_from().is_some_and(|from| from > time_max) {
             break;
         }
-        let walks: usize = all.iter().map(|looked| looked.walks.len()).sum();
-        if walks >= CHUNKS_MAX || seen.passed >= PASSED_MAX {
+        let cursors: usize = searches.iter().map(|search| search.cursors.len()).sum();
+        if cursors >= CHUNKS_MAX || candidates.skipped_chunks >= SKIPPED_CHUNKS_MAX {
             return None;
         }
-        all[at].go_back(time, &mut seen);
+        searches[at].visit_next_chunk(time, &mut candidates);
     }
-    let newest_from = seen.newest_from()?;
-    let older = older(&all, &seen, time, newest_from, count - NEWEST_ROWS)?;
-    let mut rows = Transposed::new(index.shapes(), Some(wanted), NEWEST_ROWS);
-    if seen.span.is_some_and(|(_, max)| max == newest_from) {
+    let newest_from = candidates.newest_from()?;
+    let older = summarize_older(&searches, &candidates, time, newest_from, count - NEWEST_ROWS)?;
+    let mut rows = Transposer::new(index.shapes(), Some(wanted), NEWEST_ROWS);
+    if candidates.span.is_some_and(|(_, max)| max == newest_from) {
         let within = TimeRange::new(newest_from, time.end);
-        all.iter().for_each(|looked| looked.read(within, &mut rows));
+        searches.iter().for_each(|search| search.read(within, &mut rows));
     } else {
-        seen.newest.sort_unstable_by_key(|row| row.arrival);
-        seen.newest.iter().for_each(|row| rows.push(row.shape, row.time, row.values));
+        candidates.newest.sort_unstable_by_key(|row| row.arrival);
+        candidates.newest.iter().for_each(|row| rows.push(row.shape, row.time, row.values));
     }
     let has_merged = rows.has_merged();
     let mut rows = rows.finish();
     let count = rows.len();
-    rows.bring_to_order();
+    rows.sort_and_deduplicate();
     // With versions, the last row to arrive for a timestamp is not necessarily the winner.
-    let is_sure =
-        !has_merged && rows.len() == count || caches.iter().all(|cache| cache.versions_kept().is_none());
-    is_sure.then_some(Newest { rows, older, looked_at: seen.count })
+    let is_reliable =
+        !has_merged && rows.len() == count || caches.iter().all(|cache| cache.tracked_versions().is_none());
+    is_reliable.then_some(NewestRows { rows, older, rows_scanned: candidates.count })
 }
 
 /// Returns the single newest row if it is near the tail and no other row has the same timestamp.
-fn last(
+fn single_newest(
     caches: &[&Cache],
     index: &ActiveIndex,
     position: SeriesPosition,
     time: TimeRange,
     wanted: &[Vec<u8>],
-) -> Option<Newest> {
-    let (mut count, mut looked_at) = (0, 0);
+) -> Option<NewestRows> {
+    let (mut count, mut rows_scanned) = (0, 0);
     let mut newest: Option<Row<'_>> = None;
     for &cache in caches {
         let list = cache.lists.get(position).copied().unwrap_or_default();
@@ -130,7 +130,7 @@ fn last(
             continue;
         }
         count += list.rows();
-        let row = newest_of(cache, &list, &mut looked_at)?;
+        let row = newest_in_list(cache, &list, &mut rows_scanned)?;
         newest = match newest {
             Some(other) if other.time == row.time => return None,
             Some(other) if other.time > row.time => Some(other),
@@ -139,46 +139,48 @@ fn last(
     }
     let newest = newest.filter(|row| time.contains(row.time))?;
     let time_min = caches.iter().filter(|cache| cache.rows > 0).map(|cache| cache.time_min).min()?;
-    let older = Older { time_min: time_min.max(time.start), time_max: newest.time - 1, rows: count - 1 };
+    let older = OlderRows { time_min: time_min.max(time.start), time_max: newest.time - 1, rows: count - 1 };
     if older.time_min > older.time_max {
         return None;
     }
-    let mut rows = Transposed::new(index.shapes(), Some(wanted), 1);
+    let mut rows = Transposer::new(index.shapes(), Some(wanted), 1);
     rows.push(newest.shape, newest.time, newest.values);
-    Some(Newest { rows: rows.finish(), older, looked_at })
+    Some(NewestRows { rows: rows.finish(), older, rows_scanned })
 }
 
 /// Returns the newest row of a list. This is the last row unless rows arrived out of order, in which case the
 /// last few chunks are searched. Returns `None` if the search limit is reached or the newest timestamp is not
 /// unique.
-fn newest_of<'a>(cache: &'a Cache, list: &RowList, looked_at: &mut usize) -> Option<Row<'a>> {
+fn newest_in_list<'a>(cache: &'a Cache, list: &RowList, rows_scanned: &mut usize) -> Option<Row<'a>> {
     if !list.is_out_of_order() {
-        *looked_at += 1;
+        *rows_scanned += 1;
         let (shape, values) = cache.last_row(list);
         return Some(Row { time: list.last_time, shape, values, ..Row::default() });
     }
-    let (mut newest, mut is_alone) = (None::<Row<'_>>, true);
+    let (mut newest, mut is_unique) = (None::<Row<'_>>, true);
     let mut address = list.tail;
-    for _ in 0..CHUNKS_MAX_OF_ONE {
-        let (walk, span, before) = match cache.long_chunk(*list, address) {
-            None => (cache.walk(*list), None, None),
-            Some((walk, head)) => {
-                (walk, head.span, (head.before != 0).then_some((head.before, head.time_max_before)))
-            }
+    for _ in 0..SINGLE_ROW_CHUNKS_MAX {
+        let (cursor, span, before) = match cache.long_chunk(*list, address) {
+            None => (cache.cursor(*list), None, None),
+            Some((cursor, head)) => (
+                cursor,
+                head.span,
+                (head.previous_chunk != 0).then_some((head.previous_chunk, head.time_max_before)),
+            ),
         };
         if span.is_none_or(|(_, max)| newest.is_none_or(|found| found.time <= max)) {
-            cache.walk_up_to(walk, address, TimeRange::ALL, |shape, time, values| {
-                *looked_at += 1;
+            cache.read_through(cursor, address, TimeRange::ALL, |shape, time, values| {
+                *rows_scanned += 1;
                 match &newest {
                     Some(found) if found.time > time => {}
-                    Some(found) if found.time == time => is_alone = false,
-                    _ => (newest, is_alone) = (Some(Row { time, shape, values, ..Row::default() }), true),
+                    Some(found) if found.time == time => is_unique = false,
+                    _ => (newest, is_unique) = (Some(Row { time, shape, values, ..Row::default() }), true),
                 }
             });
         }
         address = match before {
             Some((address, time_max)) if newest.is_none_or(|found| found.time <= time_max) => address,
-            _ => return newest.filter(|_| is_alone),
+            _ => return newest.filter(|_| is_unique),
         };
     }
     None
@@ -196,23 +198,23 @@ struct Row<'a> {
 
 /// Accumulates the newest rows found so far.
 #[derive(Default)]
-struct Seen<'a> {
+struct Candidates<'a> {
     count: usize,
     /// Number of chunks skipped.
-    passed: usize,
+    skipped_chunks: usize,
     /// The newest rows, in ascending timestamp order.
     newest: [Row<'a>; NEWEST_ROWS],
     /// Minimum and maximum timestamp of all other rows.
     span: Option<(i64, i64)>,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> Candidates<'a> {
     fn add(&mut self, row: Row<'a>) {
         let (newest, is_full) = (&mut self.newest, self.count >= NEWEST_ROWS);
         self.count += 1;
-        let mut left = row;
+        let mut evicted = row;
         if !is_full || row.time > newest[0].time {
-            left = std::mem::replace(&mut newest[0], row);
+            evicted = std::mem::replace(&mut newest[0], row);
             let mut at = 0;
             // Unused slots stay at the front.
             let first = NEWEST_ROWS.saturating_sub(self.count);
@@ -222,7 +224,7 @@ impl<'a> Seen<'a> {
             }
         }
         if is_full {
-            self.add_span((left.time, left.time));
+            self.add_span((evicted.time, evicted.time));
         }
     }
 
@@ -239,73 +241,74 @@ impl<'a> Seen<'a> {
 
 /// Summarizes the rows before `newest_from`. All rows at or after that timestamp are returned to the caller,
 /// even if there are more than `NEWEST_ROWS`.
-fn older(
-    all: &[Looked<'_>],
-    seen: &Seen<'_>,
+fn summarize_older(
+    searches: &[GenerationSearch<'_>],
+    candidates: &Candidates<'_>,
     time: TimeRange,
     newest_from: i64,
     rows: usize,
-) -> Option<Older> {
-    let behind = all.iter().filter_map(|looked| Some((looked.cache.time_min, looked.before?.1)));
-    let behind = behind.filter(|span| span.1 >= time.start);
-    let behind = behind.map(|(min, max)| (min.max(time.start), max.min(time.end - 1)));
-    let seen = seen.span.filter(|(min, _)| *min < newest_from);
+) -> Option<OlderRows> {
+    let unvisited = searches.iter().filter_map(|search| Some((search.cache.time_min, search.next_chunk?.1)));
+    let unvisited = unvisited.filter(|span| span.1 >= time.start);
+    let unvisited = unvisited.map(|(min, max)| (min.max(time.start), max.min(time.end - 1)));
+    let candidates = candidates.span.filter(|(min, _)| *min < newest_from);
     let (time_min, time_max) =
-        behind.chain(seen).reduce(|acc, span| (acc.0.min(span.0), acc.1.max(span.1)))?;
+        unvisited.chain(candidates).reduce(|acc, span| (acc.0.min(span.0), acc.1.max(span.1)))?;
     let time_max = time_max.min(newest_from - 1);
-    (time_min <= time_max).then_some(Older { time_min, time_max, rows })
+    (time_min <= time_max).then_some(OlderRows { time_min, time_max, rows })
 }
 
-impl<'a> Looked<'a> {
+impl<'a> GenerationSearch<'a> {
     fn new(cache: &'a Cache, generation: usize, position: SeriesPosition) -> Self {
         let list = cache.lists.get(position).copied().unwrap_or_default();
         let before = (list.rows() > 0).then_some((list.tail, cache.time_max));
-        Self { cache, generation, list, walks: Vec::new(), before }
+        Self { cache, generation, list, cursors: Vec::new(), next_chunk: before }
     }
 
-    fn go_back(&mut self, time: TimeRange, seen: &mut Seen<'a>) {
-        if let Some((address, _)) = self.before {
-            self.look_into(address, time, seen);
+    fn visit_next_chunk(&mut self, time: TimeRange, candidates: &mut Candidates<'a>) {
+        if let Some((address, _)) = self.next_chunk {
+            self.visit_chunk(address, time, candidates);
         }
     }
 
     /// Decodes or skips the chunk at `address`. Short chunks have no back pointer, so they are decoded
     /// together from the head of the list.
-    fn look_into(&mut self, address: u32, time: TimeRange, seen: &mut Seen<'a>) {
+    fn visit_chunk(&mut self, address: u32, time: TimeRange, candidates: &mut Candidates<'a>) {
         let (cache, list) = (self.cache, self.list);
-        let walk = match cache.long_chunk(list, address) {
+        let cursor = match cache.long_chunk(list, address) {
             None => {
-                self.before = None;
-                cache.walk(list)
+                self.next_chunk = None;
+                cache.cursor(list)
             }
-            Some((walk, head)) => {
-                self.before = (head.before != 0).then_some((head.before, head.time_max_before));
-                if let (Some((min, max)), Some(from)) = (head.span, seen.newest_from())
+            Some((cursor, head)) => {
+                self.next_chunk =
+                    (head.previous_chunk != 0).then_some((head.previous_chunk, head.time_max_before));
+                if let (Some((min, max)), Some(from)) = (head.span, candidates.newest_from())
                     && max < from
                 {
-                    seen.passed += 1;
+                    candidates.skipped_chunks += 1;
                     if max >= time.start {
-                        seen.add_span((min.max(time.start), max));
+                        candidates.add_span((min.max(time.start), max));
                     }
                     return;
                 }
-                walk
+                cursor
             }
         };
-        self.walks.push((walk, address));
-        let (generation, back, mut at) = (self.generation, Reverse(self.walks.len()), 0);
-        cache.walk_up_to(walk, address, time, |shape, timestamp, values| {
+        self.cursors.push((cursor, address));
+        let (generation, back, mut at) = (self.generation, Reverse(self.cursors.len()), 0);
+        cache.read_through(cursor, address, time, |shape, timestamp, values| {
             if time.contains(timestamp) {
-                seen.add(Row { time: timestamp, arrival: (generation, back, at), shape, values });
+                candidates.add(Row { time: timestamp, arrival: (generation, back, at), shape, values });
                 at += 1;
             }
         });
     }
 
     /// Pushes the rows of all decoded chunks to `rows`, in arrival order.
-    fn read(&self, within: TimeRange, rows: &mut Transposed<'_>) {
-        for (walk, address) in self.walks.iter().rev() {
-            self.cache.walk_up_to(*walk, *address, within, |shape, timestamp, values| {
+    fn read(&self, within: TimeRange, rows: &mut Transposer<'_>) {
+        for (cursor, address) in self.cursors.iter().rev() {
+            self.cache.read_through(*cursor, *address, within, |shape, timestamp, values| {
                 if within.contains(timestamp) {
                     rows.push(shape, timestamp, values);
                 }
@@ -320,7 +323,7 @@ mod tests {
     use crate::model::batch::put_value;
     use crate::model::{BatchBuilder, FieldType, SeriesKey, Value};
 
-    fn cache_of(times: impl Iterator<Item = i64>) -> (Cache, ActiveIndex) {
+    fn build_cache(times: impl Iterator<Item = i64>) -> (Cache, ActiveIndex) {
         let (mut cache, mut index, mut builder) = (Cache::new(), ActiveIndex::new(), BatchBuilder::new());
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
@@ -334,8 +337,8 @@ mod tests {
         (cache, index)
     }
 
-    fn newest_times(times: impl Iterator<Item = i64>, rows: usize) -> Option<(Vec<i64>, Older)> {
-        let (cache, index) = cache_of(times);
+    fn newest_times(times: impl Iterator<Item = i64>, rows: usize) -> Option<(Vec<i64>, OlderRows)> {
+        let (cache, index) = build_cache(times);
         let newest = newest(&[&cache], &index, 0, TimeRange::ALL, &[b"f".to_vec()], rows)?;
         let values: Vec<Option<Value>> =
             (0..newest.rows.len()).map(|row| newest.rows.columns[0].get(row)).collect();
@@ -345,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_rows_are_found_far_behind_many_that_came_later() {
+    fn newest_rows_are_found_despite_many_later_arrivals() {
         let late = (0..100_000).chain([500_000, 500_001, 500_002, 500_003, 500_004]).chain(100_000..250_000);
         let (times, older) = newest_times(late, usize::MAX).expect("found");
         assert_eq!(times, [500_001, 500_002, 500_003, 500_004]);
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_rows_of_the_newest_time_every_field_has_its_last_value() {
+    fn duplicate_newest_timestamp_keeps_last_value_per_field() {
         let (mut cache, mut index, mut builder) = (Cache::new(), ActiveIndex::new(), BatchBuilder::new());
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
@@ -379,19 +382,19 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_came_newest_first_are_not_looked_through() {
+    fn search_is_abandoned_for_descending_timestamps() {
         assert_eq!(newest_times((0..200_000).rev(), usize::MAX), None);
     }
 
     #[test]
-    fn one_row_is_told_apart_alone_where_it_came_last_or_shortly_before() {
-        let alone = Older { time_min: 0, time_max: 998, rows: 999 };
+    fn single_newest_row_is_found_near_the_tail() {
+        let alone = OlderRows { time_min: 0, time_max: 998, rows: 999 };
         assert_eq!(newest_times(0..1_000, 1), Some((vec![999], alone)));
-        let late = Older { rows: 1_000, ..alone };
+        let late = OlderRows { rows: 1_000, ..alone };
         assert_eq!(newest_times((0..1_000).chain([5]), 1), Some((vec![999], late)));
-        let short = Older { time_max: 18, rows: 20, ..alone };
+        let short = OlderRows { time_max: 18, rows: 20, ..alone };
         assert_eq!(newest_times((0..20).chain([5]), 1), Some((vec![19], short)), "all chunks are short");
-        let before = Older { rows: 2_600 - 1, ..alone };
+        let before = OlderRows { rows: 2_600 - 1, ..alone };
         let late = || (0..1_000).chain(100..900).chain(100..900);
         assert_eq!(
             newest_times(late(), 1),
@@ -410,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_generations_the_newer_row_is_told_apart_and_rows_of_one_time_are_not() {
+    fn single_row_search_spans_generations_unless_tied() {
         let newest_of_both = |times: [&[i64]; 2]| {
             let (mut index, key) = (ActiveIndex::new(), SeriesKey::build(b"m", &[]));
             let caches = times.map(|times| {

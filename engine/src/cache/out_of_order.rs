@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use crate::index::active::ShapePosition;
-use crate::model::TimeOrder;
+use crate::model::IncrementalSort;
 
 /// The shape of a cached row and the location of its values.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct RowLocation {
     pub shape: ShapePosition,
     pub chunk: u32,
     /// Offset from the start of the chunk.
@@ -16,65 +16,65 @@ pub(super) struct Place {
 }
 
 /// Maximum number of rows whose buffers are retained for the next series (7 MB).
-const ROWS_KEPT: usize = 1 << 18;
+const RETAINED_ROWS_MAX: usize = 1 << 18;
 
 /// Row timestamps and locations in arrival order, and the permutation that sorts them.
 #[derive(Debug, Default)]
-pub(super) struct Scattered {
+pub(super) struct OutOfOrderRows {
     times: Vec<i64>,
-    places: Vec<Place>,
-    order: TimeOrder,
+    locations: Vec<RowLocation>,
+    order: IncrementalSort,
 }
 
-impl Scattered {
+impl OutOfOrderRows {
     /// Clears the rows and reserves capacity for `rows` new ones.
     pub fn begin(&mut self, rows: usize) {
         self.clear();
         self.times.reserve(rows);
-        self.places.reserve(rows);
+        self.locations.reserve(rows);
     }
 
     pub fn clear(&mut self) {
-        if self.times.len() > ROWS_KEPT {
+        if self.times.len() > RETAINED_ROWS_MAX {
             *self = Self::default();
         }
         self.times.clear();
-        self.places.clear();
+        self.locations.clear();
         self.order.clear();
     }
 
     /// Returns the memory in use, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<i64>() * self.times.capacity()
-            + size_of::<Place>() * self.places.capacity()
+            + size_of::<RowLocation>() * self.locations.capacity()
             + self.order.bytes()
     }
 
     #[inline]
-    pub fn push(&mut self, time: i64, place: Place) {
+    pub fn push(&mut self, time: i64, location: RowLocation) {
         self.times.push(time);
-        self.places.push(place);
+        self.locations.push(location);
     }
 
     /// Performs one step of the sort and returns its estimated cost in nanoseconds. All rows must have been
     /// pushed.
-    pub fn order_on(&mut self) -> u64 {
+    pub fn sort_step(&mut self) -> u64 {
         self.order.step(&self.times)
     }
 
-    pub fn is_in_order(&self) -> bool {
-        self.order.is_whole(self.times.len())
+    pub fn is_sorted(&self) -> bool {
+        self.order.is_complete(self.times.len())
     }
 
     /// Iterates over a range of the sorted rows. Rows with equal timestamps are in arrival order.
-    pub fn part(&self, rows: Range<usize>) -> impl Iterator<Item = (i64, Place)> {
-        self.order.positions()[rows].iter().map(|&at| (self.times[at as usize], self.places[at as usize]))
+    pub fn sorted_range(&self, rows: Range<usize>) -> impl Iterator<Item = (i64, RowLocation)> {
+        self.order.positions()[rows].iter().map(|&at| (self.times[at as usize], self.locations[at as usize]))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::cache::{Cache, Part, ReusedRows};
+    use crate::cache::{Cache, ReadSelection, RowBuffer};
     use crate::index::active::ActiveIndex;
     use crate::model::batch::put_value;
     use crate::model::{BatchBuilder, FieldType, Rows, SeriesKey, TimeRange, Value};
@@ -82,25 +82,25 @@ mod tests {
     /// Builds 20,000 rows in runs of ten. Every second run is up to 400 rows late, and every hundredth row is
     /// written twice.
     fn cache() -> (ActiveIndex, Cache) {
-        let mut pieces: Vec<i64> = (0..2_000).collect();
-        pieces.sort_by_key(|piece| if piece % 2 == 0 { *piece } else { piece + piece % 40 });
-        cache_of(pieces.into_iter().flat_map(|piece| piece * 10..piece * 10 + 10))
+        let mut runs: Vec<i64> = (0..2_000).collect();
+        runs.sort_by_key(|run| if run % 2 == 0 { *run } else { run + run % 40 });
+        build_cache(runs.into_iter().flat_map(|run| run * 10..run * 10 + 10))
     }
 
     /// Builds a series in which every row has field `a` and rows with even timestamps also have `b`.
-    fn cache_of(times: impl Iterator<Item = i64>) -> (ActiveIndex, Cache) {
+    fn build_cache(times: impl Iterator<Item = i64>) -> (ActiveIndex, Cache) {
         let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
         let key = SeriesKey::build(b"m", &[]);
         for times in times.collect::<Vec<_>>().chunks(400) {
             let mut builder = BatchBuilder::new();
             let series = builder.add_series(key.hash(), &key.0);
             for &time in times {
-                for again in 0..=i64::from(time % 100 == 7) {
+                for repeat in 0..=i64::from(time % 100 == 7) {
                     let fields = [(FieldType::Integer, &b"a"[..]), (FieldType::Integer, b"b")];
                     let fields = &fields[..1 + usize::from(time % 2 == 0)];
                     let shape = builder.add_shape(b"m", fields.iter().copied());
                     let mut values = Vec::new();
-                    fields.iter().for_each(|_| put_value(&mut values, &Value::Integer(2 * time + again)));
+                    fields.iter().for_each(|_| put_value(&mut values, &Value::Integer(2 * time + repeat)));
                     builder.add_row(series, shape, time, &values);
                 }
             }
@@ -110,104 +110,109 @@ mod tests {
     }
 
     #[test]
-    fn rows_out_of_order_that_are_read_in_steps_equal_those_read_at_once() {
+    fn incremental_read_of_unsorted_rows_matches_full_read() {
         let (index, cache) = cache();
         let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let all = cache
-            .read(&index, position, Part::of(TimeRange::new(0, i64::MAX), None))
+            .read(&index, position, ReadSelection::new(TimeRange::new(0, i64::MAX), None))
             .expect("there are rows");
         assert_eq!(all.times, (0..20_000).collect::<Vec<_>>());
         assert_eq!(all.columns[0].get(107), Some(Value::Integer(215)), "the later write should win");
-        let mut reused = ReusedRows::default();
+        let mut buffer = RowBuffer::default();
         for _ in 0..2 {
-            let mut walk =
-                cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
+            let mut cursor = cache
+                .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
+                .expect("there are rows");
             let mut steps = 1;
-            while !walk.is_at_end() {
-                cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
+            while !cursor.is_at_end() {
+                cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
                 steps += 1;
             }
             assert!(steps > 20, "read took only {steps} steps");
-            assert_eq!(*reused, all);
+            assert_eq!(*buffer, all);
         }
     }
 
     #[test]
-    fn runs_that_came_a_little_late_are_read_without_finding_the_order_of_all() {
+    fn slightly_late_runs_are_read_without_a_full_sort() {
         let run = |at: i64| 150 * at..150 * (at + 1);
         let (index, cache) =
-            cache_of((0..40).flat_map(|at| [4 * at, 4 * at + 2, 4 * at + 3, 4 * at + 1]).flat_map(run));
+            build_cache((0..40).flat_map(|at| [4 * at, 4 * at + 2, 4 * at + 3, 4 * at + 1]).flat_map(run));
         let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let all = cache.read(&index, position, Part::ALL).expect("there are rows");
+        let all = cache.read(&index, position, ReadSelection::ALL).expect("there are rows");
         assert_eq!(all.times, (0..24_000).collect::<Vec<_>>());
-        let mut reused = ReusedRows::default();
-        let mut walk = cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
+        let mut buffer = RowBuffer::default();
+        let mut cursor =
+            cache.begin_reading(&index, position, ReadSelection::ALL, &mut buffer).expect("there are rows");
         let mut steps = 1;
-        assert!(!reused.is_empty(), "the first step should produce rows");
-        while !walk.is_at_end() {
-            cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
+        assert!(!buffer.is_empty(), "the first step should produce rows");
+        while !cursor.is_at_end() {
+            cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
             steps += 1;
         }
         assert!(steps > 10, "read took only {steps} steps");
-        assert_eq!(*reused, all);
+        assert_eq!(*buffer, all);
     }
 
     #[test]
-    fn rows_of_one_time_count_as_work_though_one_is_left_of_them() {
-        let (index, cache) = cache_of((0..20_000).map(|_| 8));
+    fn duplicate_timestamps_count_as_work() {
+        let (index, cache) = build_cache((0..20_000).map(|_| 8));
         let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let mut reused = ReusedRows::default();
-        let mut walk = cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
-        while !walk.is_at_end() {
-            let before = walk.found_ns();
-            cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
-            assert!(walk.found_ns() > before);
+        let mut buffer = RowBuffer::default();
+        let mut cursor =
+            cache.begin_reading(&index, position, ReadSelection::ALL, &mut buffer).expect("there are rows");
+        while !cursor.is_at_end() {
+            let before = cursor.reorder_ns();
+            cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
+            assert!(cursor.reorder_ns() > before);
         }
-        assert_eq!(reused.len(), 1);
-        assert!(walk.found_ns() > 200_000, "{} ns", walk.found_ns());
+        assert_eq!(buffer.len(), 1);
+        assert!(cursor.reorder_ns() > 200_000, "{} ns", cursor.reorder_ns());
     }
 
     #[test]
-    fn of_rows_out_of_order_those_within_a_span_are_read_in_steps() {
+    fn incremental_read_of_unsorted_rows_respects_time_range() {
         let (index, cache) = cache();
         let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let mut reused = ReusedRows::default();
+        let mut buffer = RowBuffer::default();
         for (start, end) in [(0, 1), (104, 108), (5_000, 15_000), (19_999, 30_000), (20_000, 30_000)] {
             let span = TimeRange::new(start, end);
-            let part = Part::of(span, None);
-            let mut walk = cache.begin_reading(&index, position, part, &mut reused).expect("there are rows");
-            while !walk.is_at_end() {
-                cache.read_on(&index, &mut walk, part, &mut reused);
+            let selection = ReadSelection::new(span, None);
+            let mut cursor =
+                cache.begin_reading(&index, position, selection, &mut buffer).expect("there are rows");
+            while !cursor.is_at_end() {
+                cache.read_step(&index, &mut cursor, selection, &mut buffer);
             }
             let times: Vec<i64> = (start..end.min(20_000)).collect();
-            assert_eq!(reused.times, times);
+            assert_eq!(buffer.times, times);
             let newest = times.iter().map(|time| 2 * time + i64::from(time % 100 == 7));
-            let read = (0..times.len()).map(|at| reused.columns[0].get(at));
+            let read = (0..times.len()).map(|at| buffer.columns[0].get(at));
             assert!(read.eq(newest.map(|value| Some(Value::Integer(value)))), "{start} to {end}");
         }
     }
 
     /// Every timestamp repeats, and one repeats more often than the number of rows per step.
     #[test]
-    fn many_rows_anywhere_are_ordered_and_merged_in_short_steps_and_half_way_may_be_given_up() {
-        let anywhere = (0..100_000).map(|row: i64| row * 7_919 % 40_009);
-        let (index, cache) = cache_of(anywhere.chain((0..2_500).map(|_| 77)));
+    fn random_rows_are_sorted_in_short_cancellable_steps() {
+        let shuffled = (0..100_000).map(|row: i64| row * 7_919 % 40_009);
+        let (index, cache) = build_cache(shuffled.chain((0..2_500).map(|_| 77)));
         let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let all = cache.read(&index, position, Part::ALL).expect("there are rows");
+        let all = cache.read(&index, position, ReadSelection::ALL).expect("there are rows");
         assert_eq!(all.len(), 40_009);
-        let mut reused = ReusedRows::default();
+        let mut buffer = RowBuffer::default();
         let mut read = |steps_max: usize| -> (usize, Rows) {
-            let mut walk =
-                cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
-            let (mut steps, mut step_ns_max) = (1, walk.found_ns());
-            while !walk.is_at_end() && steps < steps_max {
-                let before = walk.found_ns();
-                cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
+            let mut cursor = cache
+                .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
+                .expect("there are rows");
+            let (mut steps, mut step_ns_max) = (1, cursor.reorder_ns());
+            while !cursor.is_at_end() && steps < steps_max {
+                let before = cursor.reorder_ns();
+                cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
                 steps += 1;
-                step_ns_max = step_ns_max.max(walk.found_ns() - before);
+                step_ns_max = step_ns_max.max(cursor.reorder_ns() - before);
             }
             assert!(step_ns_max < 400_000, "a step of {step_ns_max} ns");
-            (steps, Rows::clone(&reused))
+            (steps, Rows::clone(&buffer))
         };
         let (steps, rows) = read(usize::MAX);
         assert!(rows == all);

@@ -3,14 +3,14 @@
 //! Callers use them to split the time range into parts that each fit in memory as columns.
 
 use super::Cache;
-use super::read::Walk;
+use super::read::RowCursor;
 use crate::index::active::{SeriesPosition, ShapePosition};
 use crate::limits::{CELLS_MAX, rows_max};
 use crate::model::TimeRange;
 
 /// The timestamps and distinct shapes of a series' rows.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct RowStats {
     /// One timestamp per row, in arrival order.
     pub times: Vec<i64>,
     /// The distinct shapes of the rows.
@@ -19,8 +19,8 @@ pub struct Survey {
     is_listed: Vec<bool>,
 }
 
-impl Survey {
-    fn note(&mut self, shape: ShapePosition, time: i64) {
+impl RowStats {
+    fn record(&mut self, shape: ShapePosition, time: i64) {
         self.times.push(time);
         if self.is_listed.get(shape as usize) != Some(&true) {
             self.is_listed.resize(self.is_listed.len().max(shape as usize + 1), false);
@@ -32,23 +32,23 @@ impl Survey {
 
 /// Returns how many rows fit in one set of columns, given `width` distinct fields in total and at most
 /// `widest` fields per row.
-pub fn rows_together(width: usize, widest: usize) -> usize {
+pub fn max_rows_per_part(width: usize, widest: usize) -> usize {
     // In the worst case, no two rows share a field.
     rows_max(width).max((CELLS_MAX / widest.max(1)).isqrt())
 }
 
 impl Cache {
     /// Returns a cursor for [`row_stats_step`](Self::row_stats_step), or `None` if the series has no rows.
-    pub fn begin_survey(&self, position: SeriesPosition) -> Option<Walk> {
+    pub fn begin_row_stats(&self, position: SeriesPosition) -> Option<RowCursor> {
         let list = self.lists.get(position).filter(|list| list.rows() > 0)?;
-        Some(self.walk(*list))
+        Some(self.cursor(*list))
     }
 
     /// Adds the next chunk's rows within `time` to `stats`. Returns whether more rows may remain.
-    pub fn survey_on(&self, walk: &mut Walk, time: TimeRange, survey: &mut Survey) -> bool {
-        self.walk_chunk(walk, Some(time), |shape, timestamp, _| {
+    pub fn row_stats_step(&self, cursor: &mut RowCursor, time: TimeRange, stats: &mut RowStats) -> bool {
+        self.read_chunk(cursor, Some(time), |shape, timestamp, _| {
             if time.contains(timestamp) {
-                survey.note(shape, timestamp);
+                stats.record(shape, timestamp);
             }
         })
     }

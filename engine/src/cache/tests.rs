@@ -55,33 +55,33 @@ fn point() -> impl Strategy<Value = Point> {
 }
 
 /// Checks incremental, time-range and newest-row reads against `want`.
-fn check_parts(
+fn check_partial_reads(
     cache: &Cache,
     index: &ActiveIndex,
     position: SeriesPosition,
     want: &BTreeMap<i64, BTreeMap<u8, Value>>,
 ) -> Result<(), TestCaseError> {
-    let mut reused = ReusedRows::default();
-    if let Some(mut walk) = cache.begin_reading(index, position, Part::ALL, &mut reused) {
-        while !walk.is_at_end() {
-            cache.read_on(index, &mut walk, Part::ALL, &mut reused);
+    let mut buffer = RowBuffer::default();
+    if let Some(mut cursor) = cache.begin_reading(index, position, ReadSelection::ALL, &mut buffer) {
+        while !cursor.is_at_end() {
+            cache.read_step(index, &mut cursor, ReadSelection::ALL, &mut buffer);
         }
     }
-    prop_assert_eq!(&reused.times, &want.keys().copied().collect::<Vec<_>>());
-    for (field, column) in reused.fields.iter().zip(&reused.columns) {
-        let of_field: Vec<_> = want.values().map(|row| row.get(&(field.name[0] - b'a')).cloned()).collect();
-        prop_assert_eq!((0..column.len()).map(|row| column.get(row)).collect::<Vec<_>>(), of_field);
+    prop_assert_eq!(&buffer.times, &want.keys().copied().collect::<Vec<_>>());
+    for (field, column) in buffer.fields.iter().zip(&buffer.columns) {
+        let expected: Vec<_> = want.values().map(|row| row.get(&(field.name[0] - b'a')).cloned()).collect();
+        prop_assert_eq!((0..column.len()).map(|row| column.get(row)).collect::<Vec<_>>(), expected);
     }
     let span = TimeRange::new(10, 30);
-    let part = cache.read(index, position, Part::of(span, None)).unwrap_or_default();
+    let part = cache.read(index, position, ReadSelection::new(span, None)).unwrap_or_default();
     prop_assert_eq!(part.times, want.range(10..30).map(|row| *row.0).collect::<Vec<_>>());
     let all: Vec<Vec<u8>> = (b'a'..=b'e').map(|name| vec![name]).collect();
     let all_times = TimeRange { start: i64::MIN, end: i64::MAX };
     for (within, wanted) in [(all_times, usize::MAX), (all_times, 1), (span, usize::MAX), (span, 1)] {
         let newest = newest(&[cache], index, position, within, &all, wanted);
-        let Some(Newest { rows, older, .. }) = newest else { continue };
-        let there: Vec<i64> = want.range(within.start..within.end).map(|row| *row.0).collect();
-        let (before, last) = there.split_at(there.len() - rows.len());
+        let Some(NewestRows { rows, older, .. }) = newest else { continue };
+        let expected_times: Vec<i64> = want.range(within.start..within.end).map(|row| *row.0).collect();
+        let (before, last) = expected_times.split_at(expected_times.len() - rows.len());
         prop_assert_eq!(&rows.times, last);
         prop_assert!(!last.is_empty());
         prop_assert!(older.time_max < last[0]);
@@ -129,11 +129,11 @@ proptest! {
             let key = key(series);
             let rows = index
                 .find(key.hash(), &key.0)
-                .and_then(|at| cache.read(&index, at, Part::ALL))
+                .and_then(|at| cache.read(&index, at, ReadSelection::ALL))
                 .unwrap_or_default();
             let mut want = model.remove(&series).unwrap_or_default();
             if let Some(position) = index.find(key.hash(), &key.0) {
-                check_parts(&cache, &index, position, &want)?;
+                check_partial_reads(&cache, &index, position, &want)?;
             }
             // A half-open range cannot include `i64::MAX`.
             want.remove(&i64::MAX);
@@ -150,7 +150,7 @@ proptest! {
 proptest! {
     /// Writes runs with random start times, enough of them to produce long chunks.
     #[test]
-    fn a_long_chunk_tells_the_least_and_the_greatest_time_in_it(
+    fn long_chunk_header_has_min_and_max_timestamp(
         runs in prop::collection::vec((-500i64..500, 1i64..60), 1..40),
     ) {
         let times = runs.iter().flat_map(|(start, length)| *start..start + length);
@@ -159,22 +159,22 @@ proptest! {
         cache.insert(&mut index, &batch(&points));
         let list = cache.lists[0];
         let mut address = list.tail;
-        while let Some((mut walk, head)) = cache.long_chunk(list, address) {
+        while let Some((mut cursor, head)) = cache.long_chunk(list, address) {
             let (mut min, mut max) = (i64::MAX, i64::MIN);
-            cache.walk_chunk(&mut walk, None, |_, time, _| (min, max) = (min.min(time), max.max(time)));
+            cache.read_chunk(&mut cursor, None, |_, time, _| (min, max) = (min.min(time), max.max(time)));
             prop_assert_eq!(head.span.or_else(|| cache.tail_span(&list)), Some((min, max)));
-            address = head.before;
+            address = head.previous_chunk;
         }
     }
 }
 
 #[test]
-fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() {
+fn unsorted_rows_get_versions_only_on_overwrite() {
     // Covers a slightly late row and a very late row in short series, and a late row in a long series.
     for (count, late) in [(10, 16), (500, 2), (3_000, 5_900)] {
         for overwrites in [false, true] {
             let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
-            cache.keep_versions();
+            cache.track_versions();
             let time = late + i64::from(!overwrites);
             let newer: Vec<Point> = (0..count).map(|at| (0, 2 * at, vec![(1, 9)])).collect();
             for (points, clock) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
@@ -182,17 +182,17 @@ fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() 
                 batch.set_version((clock, 1));
                 cache.insert(&mut index, &batch);
             }
-            let mut reused = ReusedRows::default();
-            let mut walk = cache.begin_reading(&index, 0, Part::ALL, &mut reused).expect("rows");
-            while !walk.is_at_end() {
-                cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
+            let mut buffer = RowBuffer::default();
+            let mut cursor = cache.begin_reading(&index, 0, ReadSelection::ALL, &mut buffer).expect("rows");
+            while !cursor.is_at_end() {
+                cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
             }
-            for rows in [reused.into_rows(), cache.read(&index, 0, Part::ALL).expect("rows")] {
+            for rows in [buffer.into_rows(), cache.read(&index, 0, ReadSelection::ALL).expect("rows")] {
                 let at = rows.times.binary_search(&time).expect("timestamp is present");
-                let stays = Value::Integer(if overwrites { 9 } else { 5 });
+                let winner = Value::Integer(if overwrites { 9 } else { 5 });
                 assert_eq!(
                     (rows.columns[0].get(at), rows.has_versions()),
-                    (Some(stays), overwrites),
+                    (Some(winner), overwrites),
                     "{count}"
                 );
                 assert_eq!(rows.len() as i64, count + i64::from(!overwrites));
@@ -207,13 +207,15 @@ fn only_wanted_fields_and_times_are_read() {
     let mut cache = Cache::new();
     let points: Vec<Point> = (0..500).map(|n| (0, n, vec![(0, n), (1, n), (2, n)])).collect();
     cache.insert(&mut index, &batch(&points));
-    let rows = cache.read(&index, 0, Part::of(TimeRange::new(10, 13), Some(&[b"b".to_vec()]))).expect("rows");
+    let rows = cache
+        .read(&index, 0, ReadSelection::new(TimeRange::new(10, 13), Some(&[b"b".to_vec()])))
+        .expect("rows");
     assert_eq!(rows.times, [10, 11, 12]);
     assert_eq!(rows.columns, [Column { data: ColumnData::Integer(vec![10, 11, 12]), present: None }]);
 }
 
 #[test]
-fn a_row_of_a_series_of_one_row_takes_little() {
+fn single_row_series_uses_under_100_bytes() {
     let mut index = ActiveIndex::new();
     let mut cache = Cache::new();
     for n in 0..100_000u32 {

@@ -7,17 +7,17 @@ use std::rc::Rc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::out_of_order::Scattered;
-use super::take;
+use super::expect_varint;
+use super::out_of_order::OutOfOrderRows;
 use crate::index::active::{Shape, ShapePosition};
-use crate::limits::{CELLS_MAX, PIECE_BYTES_MAX, rows_max};
+use crate::limits::{CELLS_MAX, CHUNK_BYTES_MAX, rows_max};
 use crate::model::batch::value_length;
 use crate::model::varint::{take_varint, unzigzag};
 use crate::model::{Column, ColumnData, Field, FieldType, Rows, Version, versions};
 
 /// Limits on the cells and encoded value bytes of rows that are reordered after being decoded.
-const MOVED_CELLS_MAX: usize = 2 * CELLS_MAX;
-const MOVED_BYTES_MAX: usize = 2 * PIECE_BYTES_MAX;
+const UNSORTED_CELLS_MAX: usize = 2 * CELLS_MAX;
+const UNSORTED_BYTES_MAX: usize = 2 * CHUNK_BYTES_MAX;
 
 /// The output buffer of incremental reads. Its columns are reused from one series to the next as long as the
 /// shape stays the same.
@@ -25,17 +25,17 @@ const MOVED_BYTES_MAX: usize = 2 * PIECE_BYTES_MAX;
 /// Every column has a slot for every row, so a long series is split into parts to bound memory use. The
 /// caller can take completed parts while the read continues.
 #[derive(Debug, Default)]
-pub struct ReusedRows {
+pub struct RowBuffer {
     /// Completed parts that precede `rows`, sorted and deduplicated.
-    pieces: VecDeque<Rows>,
+    parts: VecDeque<Rows>,
     pub(super) rows: Rows,
     /// Used only when the series' rows are out of order.
-    pub(super) scattered: Scattered,
+    pub(super) out_of_order: OutOfOrderRows,
     layout: Layout,
     capacity: usize,
 }
 
-impl std::ops::Deref for ReusedRows {
+impl std::ops::Deref for RowBuffer {
     type Target = Rows;
 
     /// Returns the rows that follow the completed parts.
@@ -44,12 +44,12 @@ impl std::ops::Deref for ReusedRows {
     }
 }
 
-impl ReusedRows {
+impl RowBuffer {
     /// Resets the buffer for a series with about `capacity` rows.
     pub(super) fn begin(&mut self, capacity: usize) {
-        self.pieces.clear();
+        self.parts.clear();
         self.rows.times.clear();
-        self.scattered.clear();
+        self.out_of_order.clear();
         if self.layout.is_mixed {
             self.rows = Rows::default();
             self.layout = Layout::default();
@@ -59,94 +59,94 @@ impl ReusedRows {
         self.capacity = capacity;
     }
 
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn restart(&mut self) {
         self.begin(self.capacity);
     }
 
     /// Restarts the current series in order to locate and sort its `rows` rows first.
-    pub(super) fn begin_scattered(&mut self, rows: usize) {
-        self.begin_anew();
-        self.scattered.begin(rows);
+    pub(super) fn restart_out_of_order(&mut self, rows: usize) {
+        self.restart();
+        self.out_of_order.begin(rows);
     }
 
     /// Moves the buffer's contents into a transposer that appends more rows. Return them with
     /// [`take_back`](Self::take_back).
-    pub(super) fn go_on<'a>(
+    pub(super) fn resume<'a>(
         &mut self,
         shapes: &'a [Rc<Shape>],
         wanted: Option<&'a [Vec<u8>]>,
-        order: Order,
-    ) -> Transposed<'a> {
+        order: InputOrder,
+    ) -> Transposer<'a> {
         let (rows, layout) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.layout));
-        let (pieces, wanted) = (std::mem::take(&mut self.pieces), wanted.map(Wanted::new));
+        let (parts, wanted) = (std::mem::take(&mut self.parts), wanted.map(FieldFilter::new));
         let (capacity, unmerged) = (self.capacity, rows.len().saturating_sub(1));
-        let (numbered, is_over, has_merged) = (None, false, false);
-        Transposed {
+        let (batch_versions, overflowed, has_merged) = (None, false, false);
+        Transposer {
             shapes,
             wanted,
-            numbered,
-            pieces,
+            batch_versions,
+            parts,
             rows,
             unmerged,
             capacity,
             layout,
             order,
-            is_over,
+            overflowed,
             has_merged,
         }
     }
 
     /// Applies [`Rows::strip_versions`] to the rows that follow the completed parts.
-    pub fn forget_versions(&mut self, settled: &Range<Version>) {
-        self.rows.forget_versions(settled);
+    pub fn strip_versions(&mut self, replicated: &Range<Version>) {
+        self.rows.strip_versions(replicated);
     }
 
     /// Concatenates all parts.
     pub fn into_rows(self) -> Rows {
-        let mut pieces = self.pieces.into_iter().chain([self.rows]);
-        let mut all = pieces.next().unwrap_or_default();
-        pieces.for_each(|piece| all.append(&piece));
+        let mut parts = self.parts.into_iter().chain([self.rows]);
+        let mut all = parts.next().unwrap_or_default();
+        parts.for_each(|part| all.append(&part));
         all
     }
 
     /// Moves the transposer's rows back into this buffer. Returns false if it dropped any rows.
-    pub(super) fn take_back(&mut self, mut rows: Transposed<'_>) -> bool {
-        rows.fill_up();
+    pub(super) fn take_back(&mut self, mut rows: Transposer<'_>) -> bool {
+        rows.pad_columns();
         rows.merge_by_version();
-        (self.pieces, self.rows, self.layout) = (rows.pieces, rows.rows, rows.layout);
-        !rows.is_over
+        (self.parts, self.rows, self.layout) = (rows.parts, rows.rows, rows.layout);
+        !rows.overflowed
     }
 
     /// Removes and returns the first completed part. The final part of a series is never returned here.
-    pub fn take_piece(&mut self) -> Option<Rows> {
-        self.pieces.pop_front()
+    pub fn take_part(&mut self) -> Option<Rows> {
+        self.parts.pop_front()
     }
 
-    pub fn has_piece(&self) -> bool {
-        !self.pieces.is_empty()
+    pub fn has_part(&self) -> bool {
+        !self.parts.is_empty()
     }
 
     /// Returns the timestamp of the first row.
     pub fn first_time(&self) -> Option<i64> {
-        self.pieces.front().unwrap_or(&self.rows).times.first().copied()
+        self.parts.front().unwrap_or(&self.rows).times.first().copied()
     }
 
     /// Returns the approximate memory in use, in bytes.
     pub fn bytes(&self) -> u64 {
-        let rows: usize = self.pieces.iter().chain([&self.rows]).map(Rows::bytes).sum();
-        (rows + self.scattered.bytes()) as u64
+        let rows: usize = self.parts.iter().chain([&self.rows]).map(Rows::bytes).sum();
+        (rows + self.out_of_order.bytes()) as u64
     }
 }
 
 /// The order of the input rows, which determines what happens at the memory limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum InputOrder {
     /// Sorted by timestamp. A new part starts at the limit.
     ByTime,
     /// Unsorted. Further rows are dropped at the limit.
-    Any,
+    Unsorted,
     /// Unsorted, but few enough that no limit applies.
-    Few,
+    Unlimited,
 }
 
 /// Maps the fields of the most recent shape to columns.
@@ -158,14 +158,14 @@ struct Layout {
     /// Columns that have the name of one of the shape's fields but a different type. Computed at the first
     /// overwrite.
     other_types: Option<Vec<usize>>,
-    places: Places,
+    lookup: ColumnLookup,
     /// Limits on rows and encoded value bytes at the current number of columns.
     rows_max: usize,
     bytes_max: usize,
     bytes: usize,
     /// Whether the fast path applies: all fields are integers and the shape fills every column except the
     /// version column.
-    is_plain: bool,
+    is_all_integers: bool,
     /// Whether the columns come from more than one shape.
     is_mixed: bool,
     /// Whether a duplicate row has overwritten a value or filled in a missing one.
@@ -177,12 +177,12 @@ struct Layout {
 /// A hash index from field names to columns. It is updated lazily and stays empty while there are few
 /// columns.
 #[derive(Debug, Default)]
-struct Places(HashTable<u32>);
+struct ColumnLookup(HashTable<u32>);
 
-impl Places {
+impl ColumnLookup {
     /// Returns the column with this name and type.
     fn position(&mut self, fields: &[Field], field: &Field) -> Option<usize> {
-        if fields.len() <= WALKED_MAX {
+        if fields.len() <= LINEAR_SEARCH_MAX {
             return fields.iter().position(|known| known == field);
         }
         self.candidates(fields, field).find(|at| fields[*at] == *field)
@@ -191,7 +191,7 @@ impl Places {
     /// Adds the columns with this name and another type to `found`.
     fn other_types(&mut self, fields: &[Field], field: &Field, found: &mut Vec<usize>) {
         let is_other = |at: &usize| fields[*at].is_retyped(field);
-        if fields.len() <= WALKED_MAX {
+        if fields.len() <= LINEAR_SEARCH_MAX {
             return found.extend((0..fields.len()).filter(is_other));
         }
         found.extend(self.candidates(fields, field).filter(is_other));
@@ -208,23 +208,23 @@ impl Places {
 }
 
 /// Maximum number of names for which a lookup uses a linear search.
-const WALKED_MAX: usize = 16;
+const LINEAR_SEARCH_MAX: usize = 16;
 
 /// The set of field names to read.
-enum Wanted<'a> {
+enum FieldFilter<'a> {
     Few(&'a [Vec<u8>]),
     Many(HashSet<&'a [u8]>),
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> FieldFilter<'a> {
     fn new(names: &'a [Vec<u8>]) -> Self {
-        if names.len() <= WALKED_MAX {
+        if names.len() <= LINEAR_SEARCH_MAX {
             return Self::Few(names);
         }
         Self::Many(names.iter().map(Vec::as_slice).collect())
     }
 
-    fn has(&self, name: &[u8]) -> bool {
+    fn contains(&self, name: &[u8]) -> bool {
         match self {
             Self::Few(names) => names.iter().any(|wanted| wanted == name),
             Self::Many(names) => names.contains(name),
@@ -233,36 +233,36 @@ impl<'a> Wanted<'a> {
 }
 
 /// Decodes rows into columns, merging adjacent rows that have the same timestamp.
-pub(super) struct Transposed<'a> {
+pub(super) struct Transposer<'a> {
     shapes: &'a [Rc<Shape>],
     /// `None` selects all fields.
-    wanted: Option<Wanted<'a>>,
+    wanted: Option<FieldFilter<'a>>,
     /// Batch versions by batch number. If set, rows get a version column, which resolves duplicate
     /// timestamps.
-    numbered: Option<&'a [Version]>,
-    pieces: VecDeque<Rows>,
+    batch_versions: Option<&'a [Version]>,
+    parts: VecDeque<Rows>,
     /// Columns that the current shape does not use may be shorter than the others.
     rows: Rows,
     /// When reading versions, the first row from which timestamps may still repeat.
     unmerged: usize,
     capacity: usize,
     layout: Layout,
-    order: Order,
+    order: InputOrder,
     /// Whether rows were dropped at the memory limit.
-    is_over: bool,
+    overflowed: bool,
     has_merged: bool,
 }
 
-impl<'a> Transposed<'a> {
+impl<'a> Transposer<'a> {
     /// Creates a transposer for a small number of rows in any order.
     pub fn new(shapes: &'a [Rc<Shape>], wanted: Option<&'a [Vec<u8>]>, capacity: usize) -> Self {
-        let mut reused = ReusedRows { capacity, ..ReusedRows::default() };
-        reused.go_on(shapes, wanted, Order::Few)
+        let mut buffer = RowBuffer { capacity, ..RowBuffer::default() };
+        buffer.resume(shapes, wanted, InputOrder::Unlimited)
     }
 
     /// Adds a version column to the output if `batch_versions` is set.
-    pub fn with_versions(mut self, numbered: Option<&'a [Version]>) -> Self {
-        self.numbered = numbered;
+    pub fn with_versions(mut self, batch_versions: Option<&'a [Version]>) -> Self {
+        self.batch_versions = batch_versions;
         self
     }
 
@@ -272,40 +272,40 @@ impl<'a> Transposed<'a> {
         let is_ready = self.layout.shape == Some(shape)
             && rows < self.layout.rows_max
             && self.layout.bytes < self.layout.bytes_max;
-        if !is_ready && !self.make_ready(shape, timestamp) {
+        if !is_ready && !self.prepare_for_row(shape, timestamp) {
             return;
         }
         self.layout.bytes += values.len();
-        if self.rows.times.last() == Some(&timestamp) && self.numbered.is_none() {
+        if self.rows.times.last() == Some(&timestamp) && self.batch_versions.is_none() {
             self.merge(shape, values);
             return;
         }
         self.rows.times.push(timestamp);
-        if self.layout.is_plain {
+        if self.layout.is_all_integers {
             for column in &mut self.rows.columns {
                 // Skips the version column, which holds strings.
                 if let ColumnData::Integer(out) = &mut column.data {
-                    out.push(unzigzag(take(&mut values)));
+                    out.push(unzigzag(expect_varint(&mut values)));
                 }
             }
         } else {
             for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
                 match *column {
                     Some(at) => push_value(&mut self.rows.columns[at], &mut values),
-                    None => pass_value(field.field_type, &mut values),
+                    None => skip_value(field.field_type, &mut values),
                 }
             }
         }
-        if let Some(numbered) = self.numbered {
+        if let Some(batch_versions) = self.batch_versions {
             let number = take_varint(&mut values);
-            self.push_version(number.and_then(|number| numbered.get(number as usize)).copied());
+            self.push_version(number.and_then(|number| batch_versions.get(number as usize)).copied());
         }
     }
 
     /// Sets the version of the last row.
     fn push_version(&mut self, version: Option<Version>) {
         let at = self.layout.versions.unwrap_or_else(|| {
-            let field = versions::of_rows();
+            let field = versions::row_version_field();
             self.rows.columns.push(Column::empty(field.field_type));
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
@@ -314,7 +314,7 @@ impl<'a> Transposed<'a> {
         (self.layout.versions, self.layout.is_mixed) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
-        column.push_text(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
+        column.push_string(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
     }
 
     /// Overwrites the last row with the values of a row that has the same timestamp.
@@ -327,7 +327,7 @@ impl<'a> Transposed<'a> {
             let mut found = Vec::new();
             fields
                 .iter()
-                .for_each(|field| self.layout.places.other_types(&self.rows.fields, field, &mut found));
+                .for_each(|field| self.layout.lookup.other_types(&self.rows.fields, field, &mut found));
             found
         });
         for &at in other_types.iter() {
@@ -336,7 +336,7 @@ impl<'a> Transposed<'a> {
         }
         for (field, column) in fields.iter().zip(&self.layout.columns) {
             let Some(column) = column.map(|at| &mut self.rows.columns[at]) else {
-                pass_value(field.field_type, &mut values);
+                skip_value(field.field_type, &mut values);
                 continue;
             };
             column.truncate(last);
@@ -347,8 +347,8 @@ impl<'a> Transposed<'a> {
     /// Prepares columns and capacity for a row of this shape. Returns false if the row must be dropped.
     #[cold]
     #[inline(never)]
-    fn make_ready(&mut self, shape: ShapePosition, timestamp: i64) -> bool {
-        if self.is_over {
+    fn prepare_for_row(&mut self, shape: ShapePosition, timestamp: i64) -> bool {
+        if self.overflowed {
             return false;
         }
         if self.rows.times.is_empty() && self.layout.shape != Some(shape) {
@@ -358,21 +358,21 @@ impl<'a> Transposed<'a> {
             self.layout = Layout { bytes: self.layout.bytes, ..Layout::default() };
         }
         let is_merged = self.rows.times.last() == Some(&timestamp);
-        let (columns, new) = self.columns_of(shape);
+        let (columns, new) = self.map_columns(shape);
         let width = self.rows.columns.len() + new.len();
         let rows = self.rows.times.len();
-        let (rows_max, bytes_max) = self.bounds(width);
+        let (rows_max, bytes_max) = self.limits(width);
         // With versions, rows that share a timestamp are merged later and must stay in the same part.
-        let may_end = !is_merged || self.numbered.is_none();
+        let may_end = !is_merged || self.batch_versions.is_none();
         let is_full =
             may_end && (rows + usize::from(!is_merged) > rows_max || self.layout.bytes >= bytes_max);
         if is_full && rows > usize::from(is_merged) {
-            if self.order == Order::Any {
-                self.is_over = true;
+            if self.order == InputOrder::Unsorted {
+                self.overflowed = true;
                 return false;
             }
-            self.end_piece(is_merged);
-            return self.make_ready(shape, timestamp);
+            self.finish_part(is_merged);
+            return self.prepare_for_row(shape, timestamp);
         }
         self.layout.is_mixed |= rows > 0 && self.layout.shape != Some(shape);
         (self.layout.rows_max, self.layout.bytes_max) = (rows_max, bytes_max);
@@ -388,7 +388,7 @@ impl<'a> Transposed<'a> {
             let column = &mut self.rows.columns[at];
             column.append_absent(rows - column.len());
         }
-        self.layout.is_plain = columns.iter().enumerate().all(|(at, column)| *column == Some(at))
+        self.layout.is_all_integers = columns.iter().enumerate().all(|(at, column)| *column == Some(at))
             && columns.len() == self.rows.columns.len()
             && self.shapes[shape as usize].fields.iter().all(|field| field.field_type == FieldType::Integer)
             && self
@@ -403,15 +403,15 @@ impl<'a> Transposed<'a> {
     }
 
     /// Returns the column position of each field of a shape, and the fields that need a new column.
-    fn columns_of(&mut self, shape: ShapePosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
+    fn map_columns(&mut self, shape: ShapePosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
         let mut columns = std::mem::take(&mut self.layout.columns);
         columns.clear();
         let (mut new, known) = (Vec::new(), &self.rows.fields);
         for field in &self.shapes[shape as usize].fields {
-            let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.has(&field.name));
+            let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&field.name));
             // Fields are unique within a shape, so there is no need to search `new`.
             columns.push(is_wanted.then(|| {
-                self.layout.places.position(known, field).unwrap_or_else(|| {
+                self.layout.lookup.position(known, field).unwrap_or_else(|| {
                     new.push(field);
                     known.len() + new.len() - 1
                 })
@@ -421,34 +421,34 @@ impl<'a> Transposed<'a> {
     }
 
     /// Returns the limits on rows and encoded value bytes for `width` columns.
-    fn bounds(&self, width: usize) -> (usize, usize) {
+    fn limits(&self, width: usize) -> (usize, usize) {
         match self.order {
-            Order::ByTime => (rows_max(width), PIECE_BYTES_MAX),
-            Order::Any => (MOVED_CELLS_MAX / width.max(1), MOVED_BYTES_MAX),
-            Order::Few => (usize::MAX, usize::MAX),
+            InputOrder::ByTime => (rows_max(width), CHUNK_BYTES_MAX),
+            InputOrder::Unsorted => (UNSORTED_CELLS_MAX / width.max(1), UNSORTED_BYTES_MAX),
+            InputOrder::Unlimited => (usize::MAX, usize::MAX),
         }
     }
 
     /// Completes the current part. If `without_last` is set, the last row moves to the next part because more
     /// values for it follow.
-    fn end_piece(&mut self, without_last: bool) {
-        self.fill_up();
+    fn finish_part(&mut self, without_last: bool) {
+        self.pad_columns();
         self.merge_by_version();
         self.unmerged = 0;
-        let mut piece = std::mem::take(&mut self.rows);
+        let mut part = std::mem::take(&mut self.rows);
         if without_last {
-            self.rows = piece.part(piece.len() - 1, piece.len());
+            self.rows = part.slice(part.len() - 1, part.len());
             self.rows.drop_absent();
-            piece.truncate(piece.len() - 1);
+            part.truncate(part.len() - 1);
         }
-        self.pieces.push_back(piece);
+        self.parts.push_back(part);
         self.layout = Layout { is_mixed: true, ..Layout::default() };
     }
 
     /// Resolves duplicate timestamps by version, if the input is sorted and has versions.
     fn merge_by_version(&mut self) {
-        if self.numbered.is_some() && self.order == Order::ByTime {
-            self.rows.merge_from(self.unmerged);
+        if self.batch_versions.is_some() && self.order == InputOrder::ByTime {
+            self.rows.deduplicate_from(self.unmerged);
         }
     }
 
@@ -458,12 +458,12 @@ impl<'a> Transposed<'a> {
     }
 
     /// Pads all columns with absent values up to the row count.
-    fn fill_up(&mut self) {
+    fn pad_columns(&mut self) {
         let rows = self.rows.times.len();
         for column in &mut self.rows.columns {
             column.append_absent(rows - column.len());
             if self.layout.is_merged {
-                column.forget_presence_of_all();
+                column.drop_full_bitmap();
             }
         }
         self.layout.is_merged = false;
@@ -479,13 +479,13 @@ impl<'a> Transposed<'a> {
     }
 
     pub fn finish(mut self) -> Rows {
-        self.fill_up();
+        self.pad_columns();
         self.rows
     }
 }
 
 /// Advances `values` past one value.
-fn pass_value(field_type: FieldType, values: &mut &[u8]) {
+fn skip_value(field_type: FieldType, values: &mut &[u8]) {
     let length = value_length(values, field_type).unwrap_or(values.len());
     *values = &values[length..];
 }
@@ -494,8 +494,8 @@ fn pass_value(field_type: FieldType, values: &mut &[u8]) {
 #[inline]
 fn push_value(column: &mut Column, values: &mut &[u8]) {
     match &mut column.data {
-        ColumnData::Integer(out) => out.push(unzigzag(take(values))),
-        ColumnData::Unsigned(out) => out.push(take(values)),
+        ColumnData::Integer(out) => out.push(unzigzag(expect_varint(values))),
+        ColumnData::Unsigned(out) => out.push(expect_varint(values)),
         ColumnData::Float(out) => {
             let (head, rest) = values.split_first_chunk::<8>().expect("BUG: truncated float in the cache");
             *values = rest;
@@ -507,7 +507,7 @@ fn push_value(column: &mut Column, values: &mut &[u8]) {
             out.push(*head != 0);
         }
         ColumnData::String(out) => {
-            let length = take(values) as usize;
+            let length = expect_varint(values) as usize;
             let (head, rest) = values.split_at(length);
             *values = rest;
             out.push(head);

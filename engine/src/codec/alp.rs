@@ -15,9 +15,9 @@
 use std::mem::ManuallyDrop;
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
-use super::lanes::{Lanes, SHIFTED};
+use super::lanes::{Lanes, SHIFT_ORDER};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
-use super::{DecodeError, Few, integer};
+use super::{DecodeError, SmallBuf, integer};
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
@@ -35,9 +35,9 @@ const PATTERNS_MAX: usize = 8;
 
 /// The number of decimal places of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Places(u8);
+pub struct DecimalPlaces(u8);
 
-impl Places {
+impl DecimalPlaces {
     /// Returns the on-disk representation.
     pub fn to_byte(self) -> u8 {
         self.0
@@ -123,12 +123,12 @@ fn is_exact(digits: i64, value: f64, power: f64) -> bool {
 
 /// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
 /// space.
-pub fn search(values: &[f64]) -> Option<Places> {
+pub fn search(values: &[f64]) -> Option<DecimalPlaces> {
     let step = (values.len() / SAMPLE).max(1);
     let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE).collect();
     let mut best = None;
     let mut best_bits = sample.len() as u64 * 60;
-    for places in (0..POWERS.len() as u8).map(Places) {
+    for places in (0..POWERS.len() as u8).map(DecimalPlaces) {
         let (mut min, mut max, mut exceptions) = (i64::MAX, i64::MIN, 0);
         for &value in &sample {
             match places.digits(value) {
@@ -150,7 +150,7 @@ pub fn search(values: &[f64]) -> Option<Places> {
 
 /// Converts `values` into `digits` and returns the positions of the exceptions. Each exception's slot repeats
 /// a neighboring value's digits.
-pub fn digits_of(values: &[f64], places: Places, digits: &mut Few<i64>) -> Vec<u16> {
+pub fn convert_to_digits(values: &[f64], places: DecimalPlaces, digits: &mut SmallBuf<i64>) -> Vec<u16> {
     let power = places.power();
     digits.clear();
     digits.extend(values.iter().map(|&value| to_digits(value, power)));
@@ -176,7 +176,7 @@ pub fn digits_of(values: &[f64], places: Places, digits: &mut Few<i64>) -> Vec<u
 
 /// Appends an ALP column: `u8 places · varint exception count · positions (u16) · bits (u64) ·
 /// integer-encoded digits`.
-pub fn encode(values: &[f64], places: Places, digits: &[i64], exceptions: &[u16], out: &mut Vec<u8>) {
+pub fn encode(values: &[f64], places: DecimalPlaces, digits: &[i64], exceptions: &[u16], out: &mut Vec<u8>) {
     out.push(places.to_byte());
     put_varint(out, exceptions.len() as u64);
     for position in exceptions {
@@ -190,7 +190,7 @@ pub fn encode(values: &[f64], places: Places, digits: &[i64], exceptions: &[u16]
 
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     let bytes = &mut bytes;
-    let places = Places::from_byte(take_byte(bytes)?).ok_or(DecodeError("decimal places"))?;
+    let places = DecimalPlaces::from_byte(take_byte(bytes)?).ok_or(DecodeError("decimal places"))?;
     let exceptions = take_count(bytes, count)?;
     let positions = take_bytes(bytes, exceptions * 2)?;
     let bits = take_bytes(bytes, exceptions * 8)?;
@@ -210,16 +210,16 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
 
 /// ALP-RD parameters: the number of right bits and the dictionary of left bits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cut {
+pub struct RdParams {
     right: u32,
     patterns: Vec<u16>,
 }
 
 /// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
-pub fn search_cut(values: &[f64]) -> (Cut, u64) {
+pub fn search_rd(values: &[f64]) -> (RdParams, u64) {
     let step = (values.len() / 256).max(1);
     let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
-    let mut best = (Cut { right: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
+    let mut best = (RdParams { right: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
     for left in 1..=LEFT_BITS_MAX {
         let right = 64 - left;
         let mut lefts: Vec<u16> = sample.iter().map(|bits| (bits >> right) as u16).collect();
@@ -235,7 +235,7 @@ pub fn search_cut(values: &[f64]) -> (Cut, u64) {
             / (sample.len() as u64).max(1);
         if bits < best.1 {
             let patterns = counts.into_iter().map(|(_, pattern)| pattern).collect();
-            best = (Cut { right, patterns }, bits);
+            best = (RdParams { right, patterns }, bits);
         }
     }
     best
@@ -243,21 +243,21 @@ pub fn search_cut(values: &[f64]) -> (Cut, u64) {
 
 /// Appends an ALP-RD column: `u8 right bits · u8 pattern count · patterns (u16) · varint exception count ·
 /// positions (u16) · left bits (u16) · packed ids · packed right bits`.
-pub fn encode_cut(values: &[f64], cut: &Cut, out: &mut Vec<u8>) {
-    let mask = (1u64 << cut.right) - 1;
+pub fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
+    let mask = (1u64 << params.right) - 1;
     let mut ids = Vec::with_capacity(values.len());
     let mut exceptions: Vec<(u16, u16)> = Vec::new();
     for (at, value) in values.iter().enumerate() {
-        let left = (value.to_bits() >> cut.right) as u16;
-        let id = cut.patterns.iter().position(|&pattern| pattern == left);
+        let left = (value.to_bits() >> params.right) as u16;
+        let id = params.patterns.iter().position(|&pattern| pattern == left);
         if id.is_none() {
             exceptions.push((at as u16, left));
         }
         ids.push(id.unwrap_or(0) as u64);
     }
-    out.push(cut.right as u8);
-    out.push(cut.patterns.len() as u8);
-    for pattern in &cut.patterns {
+    out.push(params.right as u8);
+    out.push(params.patterns.len() as u8);
+    for pattern in &params.patterns {
         out.extend_from_slice(&pattern.to_le_bytes());
     }
     put_varint(out, exceptions.len() as u64);
@@ -267,12 +267,12 @@ pub fn encode_cut(values: &[f64], cut: &Cut, out: &mut Vec<u8>) {
     for (_, left) in &exceptions {
         out.extend_from_slice(&left.to_le_bytes());
     }
-    pack(&ids, width_of(cut.patterns.len() as u64 - 1), out);
+    pack(&ids, width_of(params.patterns.len() as u64 - 1), out);
     let rights: Vec<u64> = values.iter().map(|value| value.to_bits() & mask).collect();
-    pack(&rights, cut.right, out);
+    pack(&rights, params.right, out);
 }
 
-pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     let bytes = &mut bytes;
     let right = u32::from(take_byte(bytes)?);
     let patterns = usize::from(take_byte(bytes)?);
@@ -293,7 +293,7 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
     for at in 1 << id_width..PATTERNS_MAX {
         lefts[at] = lefts[at - (1 << id_width)];
     }
-    let shifts = SHIFTED.map(|at| at as u32 * id_width);
+    let shifts = SHIFT_ORDER.map(|at| at as u32 * id_width);
     // Eight ids take `id_width` bytes. Reading four bytes is in bounds because the right bits follow the ids.
     let (ids, mut at) = (*bytes, 0u32);
     take_bytes(bytes, packed_len(count, id_width))?;
@@ -321,14 +321,14 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
 
 /// Passes `floats` to `work` as a vector of raw bits, so that values can be unpacked without a copy.
 fn with_bits<R>(floats: &mut Vec<f64>, work: impl FnOnce(&mut Vec<i64>) -> R) -> R {
-    let mut held = ManuallyDrop::new(std::mem::take(floats));
+    let mut owned = ManuallyDrop::new(std::mem::take(floats));
     // SAFETY: the raw parts come from a vector that is never dropped. `i64` has the size and alignment of
     // `f64`, and every bit pattern is a valid `i64`.
-    let mut bits = unsafe { Vec::from_raw_parts(held.as_mut_ptr().cast(), held.len(), held.capacity()) };
+    let mut bits = unsafe { Vec::from_raw_parts(owned.as_mut_ptr().cast(), owned.len(), owned.capacity()) };
     let result = work(&mut bits);
-    let mut held = ManuallyDrop::new(bits);
+    let mut owned = ManuallyDrop::new(bits);
     // SAFETY: the raw parts come from a vector that is never dropped, and every bit pattern is a valid `f64`.
-    *floats = unsafe { Vec::from_raw_parts(held.as_mut_ptr().cast(), held.len(), held.capacity()) };
+    *floats = unsafe { Vec::from_raw_parts(owned.as_mut_ptr().cast(), owned.len(), owned.capacity()) };
     result
 }
 
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn digits_at_the_ends_of_their_range_are_divided_exactly() {
+    fn extreme_digits_are_divided_exactly() {
         for power in POWERS {
             for near in 0..2_000 {
                 for digits in [near, (1 << 51) - 1 - near, (1 << 50) + near, power as i64 + near] {
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_appended_to_the_floats_there_are() {
+    fn with_bits_appends_to_existing_floats() {
         let mut floats = Vec::with_capacity(1);
         floats.push(1.5);
         with_bits(&mut floats, |bits| {

@@ -90,7 +90,7 @@ fn unpack_slice(
                         let four = |first| {
                             std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64)
                         };
-                        write_some(map([Lanes::new(four(0)), Lanes::new(four(4))]), slots);
+                        write_partial(map([Lanes::new(four(0)), Lanes::new(four(4))]), slots);
                     }
                 }
             }
@@ -102,7 +102,7 @@ fn unpack_slice(
 
 /// The largest width at which any value can be read with one eight-byte load.
 const WIDTH_MAX: usize = 57;
-const REACH_MAX: usize = reach_of(WIDTH_MAX);
+const LOAD_SPAN_MAX: usize = load_span(WIDTH_MAX);
 
 /// Unpacks values of a width up to [`WIDTH_MAX`]. Writes every slot of `out`.
 fn unpack_groups<const W: usize>(
@@ -113,20 +113,20 @@ fn unpack_groups<const W: usize>(
     // Moving the closure into a local lets its state stay in registers between groups.
     let mut map = map;
     // Loads may read past the end of a group, so the last groups are unpacked from a padded copy.
-    let reach = const { reach_of(W) };
-    let whole = ((bytes.len() + W).saturating_sub(reach) / W).min(out.len() / 8);
-    let (fast, rest) = out.split_at_mut(whole * 8);
-    let groups = bytes.windows(reach).step_by(W);
+    let span = const { load_span(W) };
+    let fast_groups = ((bytes.len() + W).saturating_sub(span) / W).min(out.len() / 8);
+    let (fast, rest) = out.split_at_mut(fast_groups * 8);
+    let groups = bytes.windows(span).step_by(W);
     for (group, [first, second]) in groups.zip(fast.as_chunks_mut::<4>().0.as_chunks_mut::<2>().0) {
         let values = map([unpack_four::<W, 0>(group), unpack_four::<W, 4>(group)]);
         values[0].write(first);
         values[1].write(second);
     }
-    let mut padded = [0; 2 * REACH_MAX];
-    let bytes = &bytes[whole * W..];
+    let mut padded = [0; 2 * LOAD_SPAN_MAX];
+    let bytes = &bytes[fast_groups * W..];
     padded[..bytes.len()].copy_from_slice(bytes);
-    for (group, slots) in padded.windows(reach).step_by(W).zip(rest.chunks_mut(8)) {
-        write_some(map([unpack_four::<W, 0>(group), unpack_four::<W, 4>(group)]), slots);
+    for (group, slots) in padded.windows(span).step_by(W).zip(rest.chunks_mut(8)) {
+        write_partial(map([unpack_four::<W, 0>(group), unpack_four::<W, 4>(group)]), slots);
     }
 }
 
@@ -141,7 +141,7 @@ enum Load {
 }
 
 /// Chooses the load strategy for the four values of a group that start at index `first`.
-const fn load_of(width: usize, first: usize) -> Load {
+const fn load_strategy(width: usize, first: usize) -> Load {
     let bit = first * width % 8;
     if bit + 4 * width <= 64 {
         return Load::Word;
@@ -157,8 +157,8 @@ const fn load_of(width: usize, first: usize) -> Load {
 }
 
 /// Returns how many bytes are loaded, from the start of a group, to unpack its eight values.
-const fn reach_of(width: usize) -> usize {
-    match load_of(width, 4) {
+const fn load_span(width: usize) -> usize {
+    match load_strategy(width, 4) {
         Load::Word => width / 2 + 8,
         Load::Halves => width / 2 + 32,
         Load::Bytes => width * 6 / 8 + 16,
@@ -170,7 +170,7 @@ const fn reach_of(width: usize) -> usize {
 fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
     let start = FIRST * W / 8;
     let bits = [0, 1, 2, 3].map(|at| FIRST * W % 8 + at * W);
-    let (words, shifts) = match const { load_of(W, FIRST) } {
+    let (words, shifts) = match const { load_strategy(W, FIRST) } {
         Load::Word => {
             let word = group[start..start + 8].try_into().expect("eight bytes");
             (Lanes::all(i64::from_le_bytes(word)), bits)
@@ -186,7 +186,7 @@ fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
 
 /// Writes the first `slots.len()` of eight values.
 #[inline]
-fn write_some(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
+fn write_partial(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
     for (values, slots) in values.into_iter().zip(slots.chunks_mut(4)) {
         match slots.try_into() {
             Ok(four) => values.write(four),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_length_is_refused() {
+    fn wrong_length_is_rejected() {
         assert!(unpack(&[0; 4], 3, 8, &mut Vec::new()).is_err());
         assert!(unpack(&[0; 520], 65, 64, &mut Vec::new()).is_err());
     }

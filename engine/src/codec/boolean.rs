@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smaller_form_is_taken() {
+    fn smaller_encoding_is_chosen() {
         assert_eq!(check(&[true; 1000]).len(), 4);
         let mixed: Vec<bool> = (0..1000).map(|at| at % 3 == 0).collect();
         assert_eq!(check(&mixed).len(), 126);
@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_booleans_come_back(values: Vec<bool>, run in 1usize..40) {
+        fn booleans_round_trip(values: Vec<bool>, run in 1usize..40) {
             check(&values);
             let long: Vec<bool> = values.iter().flat_map(|&value| std::iter::repeat_n(value, run)).collect();
             check(&long);

@@ -77,7 +77,7 @@ mod tests {
     use crate::codec::{FloatHint, Temperature, decode_column, encode_column};
 
     #[test]
-    fn cold_numbers_are_smaller_and_come_back() {
+    fn cold_encoding_is_smaller_and_round_trips() {
         let mut state = 7u64;
         let mut level = 50i64;
         let walk: Vec<i64> = (0..1024)

@@ -1,10 +1,10 @@
 //! Delta encoding with wrapping arithmetic, which is exact for all `i64` values and for `u64` cast to `i64`.
 
-use super::Few;
+use super::SmallBuf;
 use super::lanes::Lanes;
 
 /// Replaces `out` with the `values.len() - 1` deltas and returns their minimum and maximum.
-pub fn differences(values: &[i64], out: &mut Few<i64>) -> (i64, i64) {
+pub fn differences(values: &[i64], out: &mut SmallBuf<i64>) -> (i64, i64) {
     out.clear();
     out.extend(values.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])));
     min_max(out)
@@ -20,17 +20,17 @@ pub fn min_max(values: &[i64]) -> (i64, i64) {
 ///
 /// A scalar loop would make every addition depend on the previous one. Here the sums within a group of four
 /// are independent of earlier groups, and only one addition per group is on the critical path.
-pub struct Sums {
+pub struct PrefixSum {
     bases: Lanes,
-    carried: Lanes,
+    carry: Lanes,
 }
 
-impl Sums {
+impl PrefixSum {
     #[inline]
     pub fn new(first: i64, base: i64) -> Self {
         Self {
             bases: Lanes::new([1, 2, 3, 4].map(|times| base.wrapping_mul(times))),
-            carried: Lanes::all(first),
+            carry: Lanes::all(first),
         }
     }
 
@@ -38,8 +38,8 @@ impl Sums {
     #[inline(always)]
     pub fn next(&mut self, residuals: Lanes) -> Lanes {
         let sums = residuals.running_sums().add(self.bases);
-        let values = sums.add(self.carried);
-        self.carried = self.carried.add(sums.last());
+        let values = sums.add(self.carry);
+        self.carry = self.carry.add(sums.last());
         values
     }
 }
@@ -59,16 +59,16 @@ mod tests {
             base: i64,
         ) {
             let mut sum = first;
-            let wanted: Vec<i64> = residuals
+            let expected: Vec<i64> = residuals
                 .iter()
                 .map(|residual| {
                     sum = sum.wrapping_add(*residual).wrapping_add(base);
                     sum
                 })
                 .collect();
-            let (mut values, mut sums) = (residuals, Sums::new(first, base));
+            let (mut values, mut sums) = (residuals, PrefixSum::new(first, base));
             map_in_place(&mut values, |residuals| sums.next(residuals));
-            prop_assert_eq!(values, wanted);
+            prop_assert_eq!(values, expected);
         }
     }
 }

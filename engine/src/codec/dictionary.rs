@@ -17,13 +17,13 @@ use crate::model::StringColumn;
 /// than half of the values are distinct.
 pub fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
     let strings_max = values.len() / 2;
-    let mut ids_of: HashMap<&[u8], u64> = HashMap::new();
+    let mut id_by_string: HashMap<&[u8], u64> = HashMap::new();
     let mut strings = Vec::new();
     let mut ids = Vec::with_capacity(values.len());
     for at in 0..values.len() {
         let value = values.get(at);
         let next = strings.len() as u64;
-        let id = *ids_of.entry(value).or_insert(next);
+        let id = *id_by_string.entry(value).or_insert(next);
         if id == next {
             if strings.len() >= strings_max {
                 return None;

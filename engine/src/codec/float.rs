@@ -7,34 +7,34 @@
 //! 3 ALP-RD    left bits by dictionary, right bits packed
 //! ```
 
-use super::alp::{self, Cut, Places};
+use super::alp::{self, DecimalPlaces, RdParams};
 use super::varint::{take_byte, take_u64};
-use super::{DecodeError, Few};
+use super::{DecodeError, SmallBuf};
 
 const RAW: u8 = 0;
 const CONSTANT: u8 = 1;
-const DECIMAL: u8 = 2;
-const CUT: u8 = 3;
+const ALP: u8 = 2;
+const ALP_RD: u8 = 3;
 
 /// Encoding parameters from a column's previous block, reused to avoid searching again.
 #[derive(Debug, Clone, Default)]
 pub struct FloatHint {
-    places: Option<Places>,
+    places: Option<DecimalPlaces>,
     /// Number of blocks to encode before trying ALP again.
-    undecimal_blocks: u8,
+    alp_backoff: u8,
     /// Parameters of the last block that used ALP-RD.
-    cut: Option<Cut>,
+    rd_params: Option<RdParams>,
 }
 
 impl FloatHint {
     /// Returns the decimal places used for the previous block.
-    pub fn places(&self) -> Option<Places> {
+    pub fn places(&self) -> Option<DecimalPlaces> {
         self.places
     }
 }
 
 /// Number of blocks for which ALP is skipped after it fails.
-const UNDECIMAL_BLOCKS: u8 = 15;
+const ALP_BACKOFF_BLOCKS: u8 = 15;
 
 /// Maximum number of values for ALP and ALP-RD, which store exception positions as `u16`.
 const COUNT_MAX: usize = 1 << 16;
@@ -54,21 +54,21 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
         }
         // Reuse the previous parameters while they save at least 1/16, because a search costs more than the
         // encoding.
-        if let Some(cut) = hint.cut.take().filter(|_| hint.undecimal_blocks != UNDECIMAL_BLOCKS) {
-            out.push(CUT);
-            alp::encode_cut(values, &cut, out);
+        if let Some(params) = hint.rd_params.take().filter(|_| hint.alp_backoff != ALP_BACKOFF_BLOCKS) {
+            out.push(ALP_RD);
+            alp::encode_rd(values, &params, out);
             if out.len() - start < values.len() * 15 / 2 {
-                hint.cut = Some(cut);
+                hint.rd_params = Some(params);
                 return;
             }
             out.truncate(start);
         }
-        let (cut, bits) = alp::search_cut(values);
+        let (params, bits) = alp::search_rd(values);
         if bits < 62 {
-            out.push(CUT);
-            alp::encode_cut(values, &cut, out);
+            out.push(ALP_RD);
+            alp::encode_rd(values, &params, out);
             if out.len() - start < values.len() * 8 {
-                hint.cut = Some(cut);
+                hint.rd_params = Some(params);
                 return;
             }
         }
@@ -83,27 +83,27 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
 /// Tries ALP with the hinted decimal places, then with newly chosen ones. Returns false if ALP does not save
 /// enough space.
 fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bool {
-    if hint.undecimal_blocks > 0 {
-        hint.undecimal_blocks -= 1;
+    if hint.alp_backoff > 0 {
+        hint.alp_backoff -= 1;
         return false;
     }
-    let few = values.len() / 20;
-    let mut digits = Few::new();
+    let exceptions_max = values.len() / 20;
+    let mut digits = SmallBuf::new();
     let mut found = None;
     if let Some(places) = hint.places {
-        let exceptions = alp::digits_of(values, places, &mut digits);
-        if exceptions.len() <= few {
+        let exceptions = alp::convert_to_digits(values, places, &mut digits);
+        if exceptions.len() <= exceptions_max {
             found = Some((places, exceptions));
         }
     }
     if found.is_none()
         && let Some(places) = alp::search(values)
     {
-        found = Some((places, alp::digits_of(values, places, &mut digits)));
+        found = Some((places, alp::convert_to_digits(values, places, &mut digits)));
     }
     if let Some((places, exceptions)) = found {
         let start = out.len();
-        out.push(DECIMAL);
+        out.push(ALP);
         alp::encode(values, places, &digits, &exceptions, out);
         // ALP-RD achieves about 7 bytes per value, so ALP must do at least as well.
         if out.len() - start <= values.len() * 7 + 2 {
@@ -113,7 +113,7 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
         out.truncate(start);
     }
     hint.places = None;
-    hint.undecimal_blocks = UNDECIMAL_BLOCKS;
+    hint.alp_backoff = ALP_BACKOFF_BLOCKS;
     false
 }
 
@@ -137,8 +137,8 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
             }
             out.resize(out.len() + count, value);
         }
-        DECIMAL => alp::decode(bytes, count, out)?,
-        CUT => alp::decode_cut(bytes, count, out)?,
+        ALP => alp::decode(bytes, count, out)?,
+        ALP_RD => alp::decode_rd(bytes, count, out)?,
         _ => return Err(DecodeError("float encoding")),
     }
     Ok(())
@@ -167,11 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn decimals_become_integers_and_the_hint_is_used_again() {
+    fn decimals_use_alp_and_reuse_the_hint() {
         let mut hint = FloatHint::default();
         let walk: Vec<f64> = (0..1024).map(|at| (2000 + at * 7919 % 300) as f64 / 10.0).collect();
         let bytes = check_with(&walk, &mut hint);
-        assert_eq!(bytes[0], DECIMAL);
+        assert_eq!(bytes[0], ALP);
         assert!(bytes.len() < 1200, "{}", bytes.len());
         let places = hint.places();
         assert!(places.is_some());
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn full_precision_is_cut_and_noise_stays_raw() {
+    fn full_precision_uses_alp_rd_and_noise_stays_raw() {
         let mut state = 1u64;
         let mut next = || {
             state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -188,14 +188,14 @@ mod tests {
         };
         let uniform: Vec<f64> = (0..1024).map(|_| (next() >> 11) as f64 / (1u64 << 53) as f64).collect();
         let bytes = check(&uniform);
-        assert_eq!(bytes[0], CUT);
+        assert_eq!(bytes[0], ALP_RD);
         assert!(bytes.len() < 7500, "{}", bytes.len());
         let noise: Vec<f64> = (0..1024).map(|_| f64::from_bits(next() ^ next() >> 32)).collect();
         assert_eq!(check(&noise)[0], RAW);
     }
 
     #[test]
-    fn values_that_are_no_numbers_come_back_among_decimals() {
+    fn special_values_round_trip_among_decimals() {
         let mut values: Vec<f64> = (0..500).map(|at| at as f64 / 100.0).collect();
         values[0] = f64::NAN;
         values[1] = -0.0;
@@ -204,7 +204,7 @@ mod tests {
         values[72] = f64::from_bits(0x7ff8_dead_beef_0001);
         values[73] = f64::MIN_POSITIVE / 4.0;
         values[499] = f64::MAX;
-        assert_eq!(check(&values)[0], DECIMAL);
+        assert_eq!(check(&values)[0], ALP);
         check(&[-0.0; 3]);
         check(&[f64::NAN; 3]);
         check(&[]);
@@ -212,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bits_come_back(bits in proptest::collection::vec(any::<u64>(), 0..300)) {
+        fn arbitrary_bits_round_trip(bits in proptest::collection::vec(any::<u64>(), 0..300)) {
             let values: Vec<f64> = bits.iter().map(|&bits| f64::from_bits(bits)).collect();
             check(&values);
         }

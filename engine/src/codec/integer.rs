@@ -11,10 +11,10 @@
 //! Each block uses the smallest encoding. Ties go to the earlier one, which decodes faster.
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
-use super::delta::{Sums, differences, min_max};
+use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Lanes, map_in_place, map_one};
 use super::varint::{put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
-use super::{DecodeError, Few, patched};
+use super::{DecodeError, SmallBuf, patched};
 
 const CONSTANT: u8 = 0;
 const FRAME: u8 = 1;
@@ -37,7 +37,7 @@ pub fn encode(values: &[i64], out: &mut Vec<u8>) {
         put_zigzag(out, min);
         return;
     }
-    let mut deltas = Few::new();
+    let mut deltas = SmallBuf::new();
     let (delta_min, delta_max) = differences(values, &mut deltas);
     let frame_width = width_of(max.wrapping_sub(min) as u64);
     let delta_width = width_of(delta_max.wrapping_sub(delta_min) as u64);
@@ -49,7 +49,7 @@ pub fn encode(values: &[i64], out: &mut Vec<u8>) {
         }
     };
     consider(packed_len(count - 1, delta_width) + 2, DELTA, delta_width);
-    let (mut zigzags, mut residuals): (Few<u64>, Few<u64>) = (Few::new(), Few::new());
+    let (mut zigzags, mut residuals): (SmallBuf<u64>, SmallBuf<u64>) = (SmallBuf::new(), SmallBuf::new());
     // At a width of one bit or less there are no outliers to patch.
     if count >= PATCHED_VALUES_MIN && delta_width.min(frame_width) > 1 {
         zigzags = deltas.iter().map(|&delta| zigzag(delta)).collect();
@@ -83,7 +83,7 @@ pub fn encode(values: &[i64], out: &mut Vec<u8>) {
     }
 }
 
-fn residuals_of(values: &[i64], base: i64) -> Few<u64> {
+fn residuals_of(values: &[i64], base: i64) -> SmallBuf<u64> {
     values.iter().map(|&value| value.wrapping_sub(base) as u64).collect()
 }
 
@@ -130,13 +130,13 @@ pub fn decode_with(
         }
         DELTA => {
             let first = take_zigzag(bytes)?;
-            let mut sums = Sums::new(first, take_zigzag(bytes)?);
+            let mut sums = PrefixSum::new(first, take_zigzag(bytes)?);
             out.push(map_one(first, &finish));
             take_packed(bytes, count - 1, out, move |residuals| finish(sums.next(residuals)))?;
         }
         PATCHED_DELTA => {
             let first = take_zigzag(bytes)?;
-            let mut sums = Sums::new(first, 0);
+            let mut sums = PrefixSum::new(first, 0);
             out.push(map_one(first, &finish));
             patched::decode(bytes, count - 1, out)?;
             let residuals = &mut out[start + 1..];
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shape_of_numbers_finds_its_encoding() {
+    fn encoding_is_chosen_to_fit_the_data() {
         assert_eq!(check(&[5; 1000])[0], CONSTANT);
         let noise: Vec<i64> = (0..1000).map(|at| (at * 7919) % 128).collect();
         assert_eq!(check(&noise)[0], FRAME);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_range_come_back() {
+    fn extreme_values_round_trip() {
         check(&[i64::MIN, i64::MAX, 0, -1, 1, i64::MAX, i64::MIN]);
         check(&[i64::MAX]);
         let mut wide = vec![0; 100];

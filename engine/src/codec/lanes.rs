@@ -14,7 +14,7 @@ pub use plain::Lanes;
 
 /// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that it
 /// applies to.
-pub const SHIFTED: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
+pub const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 
 /// Applies `map` to `values` in place, four at a time. The last group is padded with zeros.
 #[inline]
@@ -91,9 +91,9 @@ mod avx2 {
                 _mm256_set_m128i(_mm_loadu_si128(high.as_ptr().cast()), _mm_loadu_si128(low.as_ptr().cast()))
             };
             // Shuffle mask that selects eight consecutive bytes, beginning at `start`.
-            let row = |start: usize| 0x0706_0504_0302_0100 + 0x0101_0101_0101_0101 * start as i64;
-            let rows = Self::new([row(0), row(at[1] - at[0]), row(0), row(at[3] - at[2])]);
-            Self(registers!(_mm256_shuffle_epi8(pairs, rows.0)))
+            let mask = |start: usize| 0x0706_0504_0302_0100 + 0x0101_0101_0101_0101 * start as i64;
+            let masks = Self::new([mask(0), mask(at[1] - at[0]), mask(0), mask(at[3] - at[2])]);
+            Self(registers!(_mm256_shuffle_epi8(pairs, masks.0)))
         }
 
         /// Loads eight bytes from each offset in `at`. Offsets are in units of four bytes and must be at
@@ -102,8 +102,8 @@ mod avx2 {
         pub fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
             // SAFETY: AVX2 is enabled, `bytes` is 32 bytes long, and the load needs no alignment.
             let halves = unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) };
-            let places = Self::new(at.map(|at| ((at + 1) << 32 | at) as i64));
-            Self(registers!(_mm256_permutevar8x32_epi32(halves, places.0)))
+            let indices = Self::new(at.map(|at| ((at + 1) << 32 | at) as i64));
+            Self(registers!(_mm256_permutevar8x32_epi32(halves, indices.0)))
         }
 
         #[inline(always)]
@@ -157,10 +157,10 @@ mod avx2 {
                 let shifts = _mm256_and_si256(shifts, _mm256_set1_epi32(31));
                 let ids = _mm256_srlv_epi32(_mm256_set1_epi32(ids as i32), shifts);
                 let entries = _mm256_permutevar8x32_epi32(table, ids);
-                let none = _mm256_setzero_si256();
+                let zero = _mm256_setzero_si256();
                 [
-                    Self(_mm256_or_si256(first.0, _mm256_unpacklo_epi32(none, entries))),
-                    Self(_mm256_or_si256(second.0, _mm256_unpackhi_epi32(none, entries))),
+                    Self(_mm256_or_si256(first.0, _mm256_unpacklo_epi32(zero, entries))),
+                    Self(_mm256_or_si256(second.0, _mm256_unpackhi_epi32(zero, entries))),
                 ]
             })
         }
@@ -168,18 +168,22 @@ mod avx2 {
         /// Subtracts `other` from each lane, interpreted as an `f64`.
         #[inline(always)]
         pub fn subtract_float(self, other: f64) -> Self {
-            registers!(Self::of_floats(_mm256_sub_pd(self.floats(), _mm256_set1_pd(other))))
+            registers!(Self::from_floats(_mm256_sub_pd(self.floats(), _mm256_set1_pd(other))))
         }
 
         #[inline(always)]
         pub fn multiply_float(self, other: f64) -> Self {
-            registers!(Self::of_floats(_mm256_mul_pd(self.floats(), _mm256_set1_pd(other))))
+            registers!(Self::from_floats(_mm256_mul_pd(self.floats(), _mm256_set1_pd(other))))
         }
 
         /// Computes the fused multiply-add `self * factor + sum` on lanes interpreted as `f64`.
         #[inline(always)]
         pub fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
-            registers!(Self::of_floats(_mm256_fmadd_pd(self.floats(), _mm256_set1_pd(factor), sum.floats())))
+            registers!(Self::from_floats(_mm256_fmadd_pd(
+                self.floats(),
+                _mm256_set1_pd(factor),
+                sum.floats()
+            )))
         }
 
         #[inline(always)]
@@ -188,7 +192,7 @@ mod avx2 {
         }
 
         #[inline(always)]
-        fn of_floats(floats: __m256d) -> Self {
+        fn from_floats(floats: __m256d) -> Self {
             Self(registers!(_mm256_castpd_si256(floats)))
         }
     }
@@ -200,7 +204,7 @@ mod plain {
     use std::array::from_fn;
     use std::mem::MaybeUninit;
 
-    use super::SHIFTED;
+    use super::SHIFT_ORDER;
 
     #[derive(Clone, Copy)]
     pub struct Lanes([i64; 4]);
@@ -248,7 +252,7 @@ mod plain {
 
         pub fn with_upper(numbers: [Self; 2], ids: u32, shifts: &[u32; 8], table: &[u32; 8]) -> [Self; 2] {
             let mut numbers = numbers.map(|lanes| lanes.0);
-            for (at, shift) in SHIFTED.iter().zip(shifts) {
+            for (at, shift) in SHIFT_ORDER.iter().zip(shifts) {
                 numbers[at / 4][at % 4] |= i64::from(table[(ids >> shift) as usize % 8]) << 32;
             }
             numbers.map(Self)
@@ -263,7 +267,7 @@ mod plain {
         }
 
         pub fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
-            let float = |of: Self, at: usize| f64::from_bits(of.0[at] as u64);
+            let float = |lanes: Self, at: usize| f64::from_bits(lanes.0[at] as u64);
             Self(from_fn(|at| float(self, at).mul_add(factor, float(sum, at)).to_bits() as i64))
         }
 
@@ -279,7 +283,7 @@ mod tests {
 
     use super::*;
 
-    fn written(lanes: plain::Lanes) -> [i64; 4] {
+    fn to_array(lanes: plain::Lanes) -> [i64; 4] {
         let mut slots = [MaybeUninit::new(0); 4];
         lanes.write(&mut slots);
         // SAFETY: all four slots are initialized.
@@ -295,7 +299,7 @@ mod tests {
             };
             let words = {
                 use super::plain::Lanes as $lanes;
-                written($steps)
+                to_array($steps)
             };
             prop_assert_eq!(register, words, "{}", stringify!($steps));
         }};
@@ -303,13 +307,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_register_computes_what_plain_words_do(
+        fn simd_matches_scalar_implementation(
             a: [i64; 4], b: [i64; 4], bits: [u8; 4], table: [u32; 8], bytes: [u8; 48], ids: u32,
             first in 0usize..17, step in 0usize..9, third in 0usize..33, last in 0usize..9,
             floats: [i32; 4], factor: i32,
         ) {
             let shifts = bits.map(|bits| i64::from(bits % 64));
-            let places = std::array::from_fn(|at| bytes[at] as u32 % 32);
+            let id_shifts = std::array::from_fn(|at| bytes[at] as u32 % 32);
             let halves = std::array::from_fn(|at| bytes[at]);
             let floats = floats.map(|value| f64::from(value).to_bits() as i64);
             let factor = f64::from(factor) / 7.0;
@@ -320,7 +324,7 @@ mod tests {
             same!(L => L::new(a).last());
             same!(L => L::from_halves(&halves, [first % 7, step % 7, third % 7, last % 7]));
             for at in 0..2 {
-                same!(L => L::with_upper([L::new(a), L::new(b)], ids, &places, &table)[at]);
+                same!(L => L::with_upper([L::new(a), L::new(b)], ids, &id_shifts, &table)[at]);
             }
             same!(L => L::words(&bytes, [first, first + step, third, third + last]));
             same!(L => L::new(floats).subtract_float(factor).multiply_float(factor));
@@ -331,9 +335,9 @@ mod tests {
         fn map_in_place_maps_each_value_once(
             mut values in prop::collection::vec(any::<i64>(), 0..20),
         ) {
-            let wanted: Vec<i64> = values.iter().map(|value| value.wrapping_add(3)).collect();
+            let expected: Vec<i64> = values.iter().map(|value| value.wrapping_add(3)).collect();
             map_in_place(&mut values, |lanes| lanes.add(Lanes::all(3)));
-            prop_assert_eq!(values, wanted);
+            prop_assert_eq!(values, expected);
         }
     }
 }

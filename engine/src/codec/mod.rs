@@ -49,7 +49,7 @@ impl std::error::Error for DecodeError {}
 
 /// A scratch buffer that avoids heap allocation for small blocks. With millions of small series, allocation
 /// would cost more than encoding.
-type Few<T> = smallvec::SmallVec<[T; 32]>;
+type SmallBuf<T> = smallvec::SmallVec<[T; 32]>;
 
 /// The non-null values of one column of a block.
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +62,7 @@ pub enum Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    pub fn of(data: &'a ColumnData) -> Self {
+    pub fn from_column(data: &'a ColumnData) -> Self {
         match data {
             ColumnData::Float(values) => Self::Float(values),
             ColumnData::Integer(values) => Self::Integer(values),
@@ -90,7 +90,7 @@ pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut Fl
         Values::Float(values) => float::encode(values, hint, out),
         Values::Integer(values) => integer::encode(values, out),
         Values::Unsigned(values) => {
-            let signed: Few<i64> = values.iter().map(|&value| value as i64).collect();
+            let signed: SmallBuf<i64> = values.iter().map(|&value| value as i64).collect();
             integer::encode(&signed, out);
         }
         Values::Boolean(values) => boolean::encode(values, out),

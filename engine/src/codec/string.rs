@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn few_distinct_strings_take_their_ids() {
+    fn few_distinct_strings_use_a_dictionary() {
         let states = ["ok", "warning", "critical", "unknown"];
         let values: Vec<&str> = (0..1024).map(|at| states[at * 7919 % 4]).collect();
         assert!(check(&values).len() < 300);

@@ -13,10 +13,10 @@
 //! interval it needs one bit less per row than deltas, and it allows random access.
 
 use super::bitpack::{pack, unpack, width_of};
-use super::delta::{Sums, min_max};
+use super::delta::{PrefixSum, min_max};
 use super::lanes::map_in_place;
 use super::varint::{put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag};
-use super::{DecodeError, Few, integer};
+use super::{DecodeError, SmallBuf, integer};
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
@@ -33,7 +33,7 @@ pub fn encode(times: &[i64], out: &mut Vec<u8>) {
     if times.len() < 2 {
         return;
     }
-    let deltas: Few<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
+    let deltas: SmallBuf<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
     if deltas.iter().all(|&delta| delta == deltas[0]) {
         return;
     }
@@ -84,7 +84,7 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     let span = scaled.iter().fold(0u64, |sum, &delta| sum.wrapping_add(delta as u64));
     let slope = span / scaled.len() as u64;
     let mut residual = 0i64;
-    let mut residuals: Few<i64> = Few::with_capacity(scaled.len());
+    let mut residuals: SmallBuf<i64> = SmallBuf::with_capacity(scaled.len());
     for &delta in scaled {
         residual = residual.wrapping_add(delta).wrapping_sub(slope as i64);
         residuals.push(residual);
@@ -96,7 +96,7 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     put_varint(out, slope);
     put_zigzag(out, min);
     out.push(width as u8);
-    let packed: Few<u64> = residuals.iter().map(|value| value.wrapping_sub(min) as u64).collect();
+    let packed: SmallBuf<u64> = residuals.iter().map(|value| value.wrapping_sub(min) as u64).collect();
     pack(&packed, width, out);
 }
 
@@ -104,8 +104,8 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
 ///
 /// Only the usual clock units are tried, because division by a constant compiles to a multiplication.
 /// Run-length encoding captures most of what a general GCD would save.
-fn scale(deltas: &[u64]) -> (u64, Few<i64>) {
-    fn divided<const UNIT: u64>(deltas: &[u64]) -> Option<(u64, Few<i64>)> {
+fn scale(deltas: &[u64]) -> (u64, SmallBuf<i64>) {
+    fn divided<const UNIT: u64>(deltas: &[u64]) -> Option<(u64, SmallBuf<i64>)> {
         let fits = deltas.iter().all(|delta| delta.is_multiple_of(UNIT));
         fits.then(|| (UNIT, deltas.iter().map(|delta| (delta / UNIT) as i64).collect()))
     }
@@ -125,18 +125,19 @@ pub fn decode(
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     let start = out.len();
-    decode_any(bytes, count, first, last, out)?;
+    decode_unvalidated(bytes, count, first, last, out)?;
     let times = &out[start..];
     // Readers rely on the order. Checksums already detect disk corruption, so this guards against encoder
     // bugs.
-    let falls = times.windows(2).fold(0u64, |falls, pair| falls + u64::from(pair[0] >= pair[1]));
-    if times.len() != count || falls > 0 || times.last().is_some_and(|&time| time != last) {
+    let inversions =
+        times.windows(2).fold(0u64, |inversions, pair| inversions + u64::from(pair[0] >= pair[1]));
+    if times.len() != count || inversions > 0 || times.last().is_some_and(|&time| time != last) {
         return Err(DecodeError("timestamps: out of order"));
     }
     Ok(())
 }
 
-fn decode_any(
+fn decode_unvalidated(
     mut bytes: &[u8],
     count: usize,
     first: i64,
@@ -199,7 +200,7 @@ fn decode_any(
         }
         _ => return Err(DecodeError("timestamp encoding")),
     }
-    let mut sums = Sums::new(first, 0);
+    let mut sums = PrefixSum::new(first, 0);
     map_in_place(&mut out[start + 1..], |differences| sums.next(differences));
     Ok(())
 }
@@ -233,7 +234,7 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
 
     #[test]
-    fn a_regular_grid_takes_no_bytes_and_a_gap_a_few() {
+    fn regular_timestamps_take_no_bytes_and_a_gap_few() {
         let grid: Vec<i64> = (0..1000).map(|row| 1_700_000_000 * SECOND + row * 10 * SECOND).collect();
         assert_eq!(check(&grid).len(), 0);
         let gap: Vec<i64> =
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_in_milliseconds_takes_its_bits() {
+    fn millisecond_jitter_uses_linear_encoding() {
         let jitter: Vec<i64> =
             (0..1024).map(|row: i64| row * 10 * SECOND + (row * row * 7919 % 101) * 1_000_000).collect();
         let bytes = check(&jitter);
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_time_come_back() {
+    fn extreme_timestamps_round_trip() {
         check(&[i64::MIN, -1, 0, 1, i64::MAX]);
         check(&[i64::MIN, i64::MAX]);
         check(&[i64::MIN]);

@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scaled_numbers_come_back(value: u64, scale in 0u32..12) {
+        fn scaled_numbers_round_trip(value: u64, scale in 0u32..12) {
             for value in [value, (value % 1_000_000).saturating_mul(10u64.pow(scale)), u64::MAX] {
                 let mut out = Vec::new();
                 put_scaled(&mut out, value);
@@ -123,7 +123,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_a_panic(bytes: Vec<u8>) {
+        fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
             let _ = take_scaled(&mut bytes.as_slice());
             let _ = take_varint(&mut bytes.as_slice());
         }

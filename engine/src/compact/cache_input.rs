@@ -3,17 +3,17 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crate::cache::{Cache, Part, ReusedRows, Walk};
-use crate::compact::snapshot::{look_ahead, read_piece};
+use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
+use crate::compact::snapshot::{prefetch_series, read_chunk};
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Rows, Version};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// Selects all rows and fields of a series, including versions.
-const PART: Part<'static> = Part { with_versions: true, ..Part::ALL };
+const ALL_WITH_VERSIONS: ReadSelection<'static> = ReadSelection { with_versions: true, ..ReadSelection::ALL };
 
 /// A cursor over the series of a sealed cache generation, in key order.
-pub(super) struct CacheLane {
+pub(super) struct CacheInput {
     index: Rc<RefCell<ActiveIndex>>,
     sealed: Rc<RefCell<Cache>>,
     sorted: Rc<Vec<SeriesPosition>>,
@@ -21,49 +21,53 @@ pub(super) struct CacheLane {
     at: usize,
     /// The current series' key and read position. `walk` is `None` if there is no current series.
     key: Vec<u8>,
-    walk: Option<Walk>,
+    walk: Option<RowCursor>,
     /// Rows that have been read but not yet returned.
-    rows: ReusedRows,
+    rows: RowBuffer,
     /// True once the last rows of the current series have been returned.
-    is_taken: bool,
+    is_exhausted: bool,
 }
 
-impl CacheLane {
+impl CacheInput {
     /// Creates a cursor positioned at the first series.
-    pub async fn open(index: Rc<RefCell<ActiveIndex>>, sealed: Rc<RefCell<Cache>>, pace: &Pace) -> Self {
+    pub async fn open(
+        index: Rc<RefCell<ActiveIndex>>,
+        sealed: Rc<RefCell<Cache>>,
+        pace: &YieldBudget,
+    ) -> Self {
         let sorted = sorted_positions(&index, pace).await;
         let (key, rows) = Default::default();
-        let mut lane = Self { index, sealed, sorted, at: 0, key, walk: None, rows, is_taken: false };
-        lane.advance(pace).await;
-        lane
+        let mut input = Self { index, sealed, sorted, at: 0, key, walk: None, rows, is_exhausted: false };
+        input.advance(pace).await;
+        input
     }
 
     /// Advances to the next series that has rows.
-    pub async fn advance(&mut self, pace: &Pace) {
-        (self.walk, self.is_taken) = (None, false);
+    pub async fn advance(&mut self, pace: &YieldBudget) {
+        (self.walk, self.is_exhausted) = (None, false);
         while let Some(&position) = self.sorted.get(self.at) {
-            look_ahead(&self.index.borrow(), &self.sealed.borrow(), &self.sorted[self.at..]);
+            prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted[self.at..]);
             self.at += 1;
             self.walk = self.begin(position);
             if self.walk.is_some() {
-                return self.read_on(pace).await;
+                return self.read_next_chunk(pace).await;
             }
-            pace.spent(8).await;
+            pace.consume(8).await;
         }
     }
 
     /// Starts reading a series. Returns `None` if it has no rows.
-    fn begin(&mut self, position: SeriesPosition) -> Option<Walk> {
+    fn begin(&mut self, position: SeriesPosition) -> Option<RowCursor> {
         let index = self.index.borrow();
-        let walk = self.sealed.borrow().begin_reading(&index, position, PART, &mut self.rows)?;
+        let walk = self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;
         self.key.clear();
         self.key.extend_from_slice(index.key(position));
         Some(walk)
     }
 
-    async fn read_on(&mut self, pace: &Pace) {
+    async fn read_next_chunk(&mut self, pace: &YieldBudget) {
         if let Some(walk) = &mut self.walk {
-            read_piece(&self.index, &self.sealed, walk, PART, &mut self.rows, pace).await;
+            read_chunk(&self.index, &self.sealed, walk, ALL_WITH_VERSIONS, &mut self.rows, pace).await;
         }
     }
 
@@ -74,26 +78,26 @@ impl CacheLane {
 
     /// Returns all rows of the current series if they fit in a single chunk.
     pub fn all_rows(&self) -> Option<&Rows> {
-        let is_read = self.walk.as_ref().is_some_and(Walk::is_at_end);
-        (is_read && !self.is_taken && !self.rows.has_piece()).then_some(&*self.rows)
+        let is_read = self.walk.as_ref().is_some_and(RowCursor::is_at_end);
+        (is_read && !self.is_exhausted && !self.rows.has_part()).then_some(&*self.rows)
     }
 
     /// Returns the timestamp of the current series' next row.
     pub fn next_time(&self) -> Option<i64> {
-        self.rows.first_time().filter(|_| self.walk.is_some() && !self.is_taken)
+        self.rows.first_time().filter(|_| self.walk.is_some() && !self.is_exhausted)
     }
 
     /// Returns the next chunk of the current series, sorted by time and deduplicated.
-    pub async fn take_rows(&mut self, pace: &Pace) -> Rows {
-        match self.rows.take_piece() {
-            Some(piece) => {
-                if !self.rows.has_piece() {
-                    self.read_on(pace).await;
+    pub async fn take_rows(&mut self, pace: &YieldBudget) -> Rows {
+        match self.rows.take_part() {
+            Some(chunk) => {
+                if !self.rows.has_part() {
+                    self.read_next_chunk(pace).await;
                 }
-                piece
+                chunk
             }
             None => {
-                self.is_taken = true;
+                self.is_exhausted = true;
                 self.rows.clone()
             }
         }
@@ -105,8 +109,8 @@ impl CacheLane {
     }
 
     /// Returns whether rows may carry versions.
-    pub fn keeps_versions(&self) -> bool {
-        self.sealed.borrow().versions_kept().is_some()
+    pub fn tracks_versions(&self) -> bool {
+        self.sealed.borrow().tracked_versions().is_some()
     }
 
     /// Returns the minimum and maximum version of the batches in the generation.

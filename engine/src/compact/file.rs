@@ -13,20 +13,20 @@ use crate::tsm::{BlockCache, TsmReader};
 /// on disk until the last view is dropped.
 pub struct ShardFile<D: Disk> {
     pub entry: FileEntry,
-    opening: Rc<Opening<D>>,
+    lazy_reader: Rc<LazyReader<D>>,
 }
 
 /// A lazily opened reader. It is shared so that it survives changes to the file's manifest entry.
-struct Opening<D: Disk> {
+struct LazyReader<D: Disk> {
     path: String,
     disk: D,
     cache: Rc<BlockCache>,
     reader: RefCell<Option<TsmReader<D>>>,
 }
 
-impl<D: Disk> Drop for Opening<D> {
+impl<D: Disk> Drop for LazyReader<D> {
     fn drop(&mut self) {
-        self.cache.forget_written(&self.path);
+        self.cache.evict_written(&self.path);
     }
 }
 
@@ -38,19 +38,19 @@ pub fn file_name(id: u64) -> String {
 }
 
 impl<D: Disk> ShardFile<D> {
-    pub(crate) fn new(disk: &D, folder: &str, entry: FileEntry, cache: &Rc<BlockCache>) -> Self {
-        let opening = Opening {
-            path: format!("{folder}/{}", file_name(entry.id)),
+    pub(crate) fn new(disk: &D, dir: &str, entry: FileEntry, cache: &Rc<BlockCache>) -> Self {
+        let lazy_reader = LazyReader {
+            path: format!("{dir}/{}", file_name(entry.id)),
             disk: disk.clone(),
             cache: cache.clone(),
             reader: RefCell::new(None),
         };
-        Self { entry, opening: Rc::new(opening) }
+        Self { entry, lazy_reader: Rc::new(lazy_reader) }
     }
 
     /// Returns a handle to the same file with an updated manifest entry.
     pub(crate) fn with_entry(&self, entry: FileEntry) -> Self {
-        Self { entry, opening: self.opening.clone() }
+        Self { entry, lazy_reader: self.lazy_reader.clone() }
     }
 
     /// Returns a range that covers all timestamps in the file.
@@ -61,39 +61,39 @@ impl<D: Disk> ShardFile<D> {
     /// Returns the file's reader, opening the file if necessary. Concurrent callers may each open it, but
     /// only the first reader is retained.
     pub async fn reader(&self) -> Result<TsmReader<D>> {
-        let opening = &*self.opening;
-        if let Some(reader) = opening.reader.borrow().as_ref() {
+        let lazy_reader = &*self.lazy_reader;
+        if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
             return Ok(reader.clone());
         }
-        let reader = TsmReader::open(&opening.disk, &opening.path, opening.cache.clone()).await?;
-        Ok(opening.reader.borrow_mut().get_or_insert(reader).clone())
+        let reader = TsmReader::open(&lazy_reader.disk, &lazy_reader.path, lazy_reader.cache.clone()).await?;
+        Ok(lazy_reader.reader.borrow_mut().get_or_insert(reader).clone())
     }
 
     /// Returns the shared reader if the file is open. Otherwise opens a reader without retaining it.
-    pub(crate) async fn reader_for_once(&self) -> Result<TsmReader<D>> {
-        let opening = &*self.opening;
-        if let Some(reader) = opening.reader.borrow().as_ref() {
+    pub(crate) async fn temporary_reader(&self) -> Result<TsmReader<D>> {
+        let lazy_reader = &*self.lazy_reader;
+        if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
             return Ok(reader.clone());
         }
-        TsmReader::open(&opening.disk, &opening.path, opening.cache.clone()).await
+        TsmReader::open(&lazy_reader.disk, &lazy_reader.path, lazy_reader.cache.clone()).await
     }
 
     pub fn path(&self) -> &str {
-        &self.opening.path
+        &self.lazy_reader.path
     }
 
     pub fn is_open(&self) -> bool {
-        self.opening.reader.borrow().is_some()
+        self.lazy_reader.reader.borrow().is_some()
     }
 
     /// Returns whether anything but this handle refers to the file.
     pub(crate) fn is_shared(self: &Rc<Self>) -> bool {
-        Rc::strong_count(self) > 1 || Rc::strong_count(&self.opening) > 1
+        Rc::strong_count(self) > 1 || Rc::strong_count(&self.lazy_reader) > 1
     }
 
     /// Closes the file unless it is being read. It is reopened on demand.
     pub(crate) async fn close(&self) {
-        let reader = self.opening.reader.borrow_mut().take();
+        let reader = self.lazy_reader.reader.borrow_mut().take();
         if let Some(reader) = reader {
             reader.close().await;
         }

@@ -5,31 +5,31 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::compact::file::ShardFile;
-use crate::compact::merge::MergeCounts;
+use crate::compact::merge::CompactionCounts;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::versions::is_version;
 use crate::model::{Field, Rows, Version};
-use crate::tsm::{BlockEntry, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
+use crate::tsm::{BlockEntry, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
 
 /// Approximate in-memory size of a block entry.
 const BLOCK_ENTRY_BYTES: u64 = 192;
 /// Overhead per series that counts against the read-ahead limit, in addition to its block data.
-const SERIES_BYTES: u64 = 256;
+const SERIES_OVERHEAD_BYTES: u64 = 256;
 
 /// A read-ahead cursor over one input file of a compaction.
-pub(super) struct Lane<D: Disk> {
+pub(super) struct CompactionInput<D: Disk> {
     pub id: u64,
     /// See [`FileEntry::floor`](crate::compact::manifest::FileEntry).
     pub floor: Version,
     pub reader: TsmReader<D>,
     pub schema: Rc<Schema>,
     cursor: SeriesCursor<D>,
-    pub ahead: VecDeque<Series>,
+    pub buffered: VecDeque<Series>,
     spare: Vec<Series>,
     entry: SeriesEntry,
     /// Size of the most recent read-ahead, including the series that have already been consumed.
-    pub held_bytes: u64,
+    pub buffered_bytes: u64,
     is_at_end: bool,
 }
 
@@ -45,34 +45,34 @@ pub(super) struct Series {
     pub blocks: VecDeque<Block>,
 }
 
-impl<D: Disk> Lane<D> {
+impl<D: Disk> CompactionInput<D> {
     pub async fn open(file: &ShardFile<D>) -> Result<Self> {
         let reader = file.reader().await?;
         Ok(Self {
             id: file.entry.id,
             floor: file.entry.floor,
             schema: reader.schema().await?,
-            cursor: reader.walk(),
+            cursor: reader.uncached_cursor(),
             reader,
-            ahead: VecDeque::new(),
+            buffered: VecDeque::new(),
             spare: Vec::new(),
             entry: SeriesEntry::default(),
-            held_bytes: 0,
+            buffered_bytes: 0,
             is_at_end: false,
         })
     }
 
     /// Returns the next series without consuming it.
-    pub fn next(&self) -> Option<&Series> {
-        self.ahead.front()
+    pub fn peek(&self) -> Option<&Series> {
+        self.buffered.front()
     }
 
     /// Refills the read-ahead buffer if it is empty. Returns whether a refill was attempted.
-    pub async fn fill(&mut self, read_ahead_bytes: u64, counts: &mut MergeCounts) -> Result<bool> {
-        if !self.ahead.is_empty() || self.is_at_end {
+    pub async fn fill(&mut self, read_ahead_bytes: u64, counts: &mut CompactionCounts) -> Result<bool> {
+        if !self.buffered.is_empty() || self.is_at_end {
             return Ok(false);
         }
-        self.held_bytes = 0;
+        self.buffered_bytes = 0;
         let mut bytes = 0;
         while bytes < read_ahead_bytes {
             if !self.cursor.next_into(&mut self.entry).await? {
@@ -81,15 +81,15 @@ impl<D: Disk> Lane<D> {
             }
             let entry = &mut self.entry;
             let length: u64 = entry.blocks.iter().map(|block| block.data_length).sum();
-            bytes += SERIES_BYTES + length;
+            bytes += SERIES_OVERHEAD_BYTES + length;
             counts.bytes_read += (entry.key.len() + entry.blocks.len()) as u64;
-            self.held_bytes += entry.key.len() as u64 + BLOCK_ENTRY_BYTES * entry.blocks.len() as u64;
+            self.buffered_bytes += entry.key.len() as u64 + BLOCK_ENTRY_BYTES * entry.blocks.len() as u64;
             let mut series = self.spare.pop().unwrap_or_default();
             series.key.clear();
             series.key.extend_from_slice(&entry.key);
             series.position = entry.position;
             series.blocks.extend(entry.blocks.drain(..).map(|block| (block, None)));
-            self.ahead.push_back(series);
+            self.buffered.push_back(series);
         }
         self.read_data(read_ahead_bytes, counts).await?;
         Ok(true)
@@ -97,22 +97,22 @@ impl<D: Disk> Lane<D> {
 
     /// Reads the data of the buffered blocks, up to `read_ahead_bytes`. The last series may be much larger
     /// than that limit, so its remaining blocks are read on demand.
-    async fn read_data(&mut self, read_ahead_bytes: u64, counts: &mut MergeCounts) -> Result<()> {
-        let mut taken = 0;
+    async fn read_data(&mut self, read_ahead_bytes: u64, counts: &mut CompactionCounts) -> Result<()> {
+        let mut total_bytes = 0;
         let mut wanted: Vec<BlockEntry> = Vec::new();
-        for (block, _) in self.ahead.iter().flat_map(|series| &series.blocks) {
+        for (block, _) in self.buffered.iter().flat_map(|series| &series.blocks) {
             if block.is_inline {
                 continue;
             }
-            if taken + block.data_length > read_ahead_bytes && !wanted.is_empty() {
+            if total_bytes + block.data_length > read_ahead_bytes && !wanted.is_empty() {
                 break;
             }
-            taken += block.data_length;
+            total_bytes += block.data_length;
             wanted.push(block.clone());
         }
-        counts.bytes_read += taken;
-        self.held_bytes += taken;
-        let blocks = self.ahead.iter_mut().flat_map(|series| &mut series.blocks);
+        counts.bytes_read += total_bytes;
+        self.buffered_bytes += total_bytes;
+        let blocks = self.buffered.iter_mut().flat_map(|series| &mut series.blocks);
         let mut slots = blocks.filter(|(block, _)| !block.is_inline);
         let mut rest = wanted.as_slice();
         while !rest.is_empty() {
@@ -137,16 +137,16 @@ impl<D: Disk> Lane<D> {
         &self,
         blocks: &mut VecDeque<Block>,
         read_ahead_bytes: u64,
-        counts: &mut MergeCounts,
+        counts: &mut CompactionCounts,
     ) -> Result<Option<(BlockEntry, Vec<u8>)>> {
         if blocks.front().is_some_and(|(_, bytes)| bytes.is_none()) {
             let mut length = 0;
             let wanted: Vec<BlockEntry> = blocks
                 .iter()
                 .take_while(|(block, bytes)| {
-                    let is_taken = bytes.is_none() && (length == 0 || length < read_ahead_bytes);
+                    let is_included = bytes.is_none() && (length == 0 || length < read_ahead_bytes);
                     length += block.data_length.max(1);
-                    is_taken
+                    is_included
                 })
                 .map(|(block, _)| block.clone())
                 .collect();
@@ -168,7 +168,7 @@ impl<D: Disk> Lane<D> {
     }
 
     pub fn decode(&self, block: &BlockEntry, bytes: &[u8]) -> Result<Rows> {
-        let decoded = self.reader.decode_block(block, bytes, Wanted::All)?;
+        let decoded = self.reader.decode_block(block, bytes, ColumnSelection::All)?;
         let mut rows = Rows { times: decoded.times, ..Rows::default() };
         for (field, column) in decoded.columns {
             let entry = self

@@ -74,7 +74,7 @@ pub struct Manifest {
     pub replayed: Vec<(u64, u64)>,
     /// All writes below this version have already been applied, so any that arrives again is a duplicate. Its
     /// rows may since have been deleted or stripped of their versions.
-    pub settled: Version,
+    pub watermark: Version,
 }
 
 impl Manifest {
@@ -85,7 +85,7 @@ impl Manifest {
 
     pub fn set_replayed(&mut self, wal_id: u64, sequence: u64) {
         match self.replayed.iter_mut().find(|(id, _)| *id == wal_id) {
-            Some((_, known)) => *known = (*known).max(sequence),
+            Some((_, current)) => *current = (*current).max(sequence),
             None => self.replayed.push((wal_id, sequence)),
         }
     }
@@ -106,10 +106,10 @@ impl Manifest {
         for (predicate, files) in &self.tombstones {
             predicate.put(&mut body);
             put_varint(&mut body, files.len() as u64);
-            let mut before = 0;
+            let mut previous = 0;
             for file in files {
-                put_varint(&mut body, file - before);
-                before = *file;
+                put_varint(&mut body, file - previous);
+                previous = *file;
             }
         }
         put_varint(&mut body, self.replayed.len() as u64);
@@ -118,7 +118,7 @@ impl Manifest {
             put_varint(&mut body, *sequence);
         }
         // Floors only matter when some file has versions.
-        let has_versions = self.settled > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
+        let has_versions = self.watermark > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
         let format = if has_versions { FORMAT_VERSIONS } else { FORMAT };
         for file in self.files.iter().filter(|_| has_versions) {
             body.push(u8::from(file.versions.is_some()));
@@ -129,14 +129,14 @@ impl Manifest {
             }
         }
         if has_versions {
-            put_varint(&mut body, self.settled.0);
-            put_varint(&mut body, self.settled.1);
+            put_varint(&mut body, self.watermark.0);
+            put_varint(&mut body, self.watermark.1);
         }
         let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&format.to_le_bytes());
         bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
-        bytes.extend_from_slice(&checksum::of(&body).to_le_bytes());
+        bytes.extend_from_slice(&checksum::compute(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
         bytes
     }
@@ -156,7 +156,7 @@ impl Manifest {
         let body = bytes
             .get(HEADER_BYTES..HEADER_BYTES + u32_at(8) as usize)
             .ok_or((8, "truncated manifest body"))?;
-        if !checksum::is(body, u32_at(12)) {
+        if !checksum::verify(body, u32_at(12)) {
             return Err((12, "manifest checksum mismatch"));
         }
         let mut rest = body;
@@ -181,10 +181,10 @@ impl Manifest {
         for _ in 0..take_varint(bytes)? {
             let predicate = Predicate::take(bytes)?;
             let mut files = Vec::new();
-            let mut before = 0u64;
+            let mut previous = 0u64;
             for _ in 0..take_varint(bytes)? {
-                before = before.checked_add(take_varint(bytes)?)?;
-                files.push(before);
+                previous = previous.checked_add(take_varint(bytes)?)?;
+                files.push(previous);
             }
             manifest.tombstones.push((predicate, files));
         }
@@ -200,18 +200,18 @@ impl Manifest {
                 }
                 file.floor = take_version()?;
             }
-            manifest.settled = (take_varint(bytes)?, take_varint(bytes)?);
+            manifest.watermark = (take_varint(bytes)?, take_varint(bytes)?);
         }
         Some(manifest)
     }
 
     /// Reads the manifest of the shard in `dir`, given the directory listing `entries`. Returns an empty
     /// manifest if none exists yet.
-    pub async fn read<D: Disk>(disk: &D, folder: &str, entries: &[DirEntry]) -> Result<Self> {
+    pub async fn read<D: Disk>(disk: &D, dir: &str, entries: &[DirEntry]) -> Result<Self> {
         let Some(entry) = entries.iter().find(|entry| entry.name == "manifest") else {
             return Ok(Self { next_file: 1, ..Self::default() });
         };
-        let path = format!("{folder}/manifest");
+        let path = format!("{dir}/manifest");
         if entry.length > MANIFEST_BYTES_MAX {
             return Err(Error::Corrupted { file: path, offset: 0, what: "manifest is too large".to_owned() });
         }
@@ -226,21 +226,21 @@ impl Manifest {
     }
 
     /// Atomically replaces the manifest of the shard in `dir`. The change is durable on return.
-    pub async fn switch<D: Disk>(&self, disk: &D, folder: &str) -> Result<()> {
+    pub async fn commit<D: Disk>(&self, disk: &D, dir: &str) -> Result<()> {
         let mut buffer = AlignedBuffer::new();
         buffer.extend_from_slice(&self.to_bytes());
         buffer.pad();
-        let beside = format!("{folder}/manifest.new");
-        let file = disk.open(&beside, OpenMode::WriteDurable).await?;
+        let temp_path = format!("{dir}/manifest.new");
+        let file = disk.open(&temp_path, OpenMode::WriteDurable).await?;
         // An earlier attempt may have left a longer file, so truncate after writing.
         let length = buffer.len() as u64;
         let written = file.write_at(0, buffer).await.map(drop);
-        let cut = file.truncate(length).await;
+        let truncated = file.truncate(length).await;
         let synced = file.sync().await;
         file.close().await?;
-        written.and(cut).and(synced)?;
-        disk.rename(&beside, &format!("{folder}/manifest")).await?;
-        disk.sync_dir(folder).await
+        written.and(truncated).and(synced)?;
+        disk.rename(&temp_path, &format!("{dir}/manifest")).await?;
+        disk.sync_dir(dir).await
     }
 
     /// Compiles the predicates into tombstones that can be matched against series keys.
@@ -277,19 +277,19 @@ mod tests {
                 vec![3, 8],
             )],
             replayed: vec![(0, 17), (4, 1)],
-            settled: (0, 0),
+            watermark: (0, 0),
         }
     }
 
     #[test]
-    fn a_manifest_reads_back_and_every_flipped_bit_and_cut_is_noticed() {
+    fn manifest_round_trips_and_detects_corruption() {
         let mut versions = manifest();
         versions.files[1].versions = Some(((5, 0), (u64::MAX, 2)));
         versions.files[0].floor = (4, 1);
         versions.tombstones[0].0.before = Some((7, 1));
         assert_eq!(Manifest::from_bytes(&versions.to_bytes()), Ok(versions));
-        let settled = Manifest { settled: (9, 1), ..manifest() };
-        assert_eq!(Manifest::from_bytes(&settled.to_bytes()), Ok(settled));
+        let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
+        assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
         let bytes = manifest().to_bytes();
         assert_eq!(Manifest::from_bytes(&bytes), Ok(manifest()));
         assert_eq!(bytes[4], 1, "a manifest without versions must use format 1");
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_replayed_sequence_of_a_wal_is_kept() {
+    fn replayed_sequence_never_decreases() {
         let mut manifest = manifest();
         manifest.set_replayed(4, 9);
         manifest.set_replayed(4, 3);

@@ -23,40 +23,40 @@ use smallvec::SmallVec;
 
 use crate::cache::Cache;
 use crate::codec::Temperature;
-use crate::compact::cache_input::CacheLane;
+use crate::compact::cache_input::CacheInput;
 use crate::compact::file::ShardFile;
-use crate::compact::input::{Lane, Series};
-use crate::compact::ordering::merged;
+use crate::compact::input::{CompactionInput, Series};
+use crate::compact::ordering::merge_rows;
 use crate::compact::plan::FILES_MIN;
 use crate::compact::small::SmallRows;
-use crate::compact::snapshot::{work_of, write_rows};
+use crate::compact::snapshot::{estimate_work, write_rows};
 use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
-use crate::model::versions::last_before;
-use crate::model::{Rows, TimeRange, Version, in_parts};
+use crate::model::versions::predecessor;
+use crate::model::{Rows, TimeRange, Version, split_for_merge};
 use crate::pool::{Charge, Pool};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
 
 /// Bytes of block data read ahead per file.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 const READ_AHEAD_BYTES_MIN: u64 = 32 << 10;
 /// The read-ahead of all files and the buffered rows may each use 1/N of the pool.
-const READ_AHEAD_PART: u64 = 4;
-const GATHERED_PART: u64 = 4;
+const READ_AHEAD_POOL_DIVISOR: u64 = 4;
+const BUFFERED_POOL_DIVISOR: u64 = 4;
 /// Blocks with fewer rows are merged with their neighbors. The value is below half a block, so that the
 /// blocks of a snapshot triggered at an average of half a block per series can be copied.
 const COPY_ROWS_MIN: u32 = BLOCK_ROWS_MAX as u32 / 8 * 3;
 /// The cost of merging a small series, excluding its values, in yield budget units.
 const SMALL_SERIES_WORK: u64 = 800;
 /// The number of buffered rows at which final rows are flushed.
-const GATHERED_ROWS_MAX: usize = 4 * BLOCK_ROWS_MAX;
+const BUFFERED_ROWS_MAX: usize = 4 * BLOCK_ROWS_MAX;
 
 /// Progress counters of a compaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct MergeCounts {
+pub struct CompactionCounts {
     pub bytes_read: u64,
     pub blocks_copied: u64,
     pub blocks_merged: u64,
@@ -64,52 +64,52 @@ pub struct MergeCounts {
 
 /// Selects the values and versions that a compaction writes to its output.
 #[derive(Debug, Clone)]
-pub enum Kept {
+pub enum VersionFilter {
     /// Writes all values, but strips the versions that are in this range.
     All(Range<Version>),
     /// Writes only the values whose version is in `span`, each with its version. A value without a version is
     /// treated as having the last version before `watermark`.
-    Within { span: Range<Version>, settled: Version },
+    Within { span: Range<Version>, watermark: Version },
 }
 
-impl From<Range<Version>> for Kept {
-    fn from(settled: Range<Version>) -> Self {
-        Self::All(settled)
+impl From<Range<Version>> for VersionFilter {
+    fn from(obsolete_versions: Range<Version>) -> Self {
+        Self::All(obsolete_versions)
     }
 }
 
-impl Kept {
+impl VersionFilter {
     fn apply(&self, rows: &mut Rows) {
         match self {
-            Self::All(obsolete_versions) => rows.forget_versions(obsolete_versions),
-            Self::Within { span, settled } => rows.keep_within(span, *settled),
+            Self::All(obsolete_versions) => rows.strip_versions(obsolete_versions),
+            Self::Within { span, watermark: settled } => rows.retain_versions(span, *settled),
         }
     }
 }
 
 /// A compaction in progress. `inputs` is ordered oldest first.
 pub struct Merge<D: Disk> {
-    lanes: Vec<Lane<D>>,
+    inputs: Vec<CompactionInput<D>>,
     /// An optional input that is newer than all files.
-    cache: Option<CacheLane>,
+    cache: Option<CacheInput>,
     writer: TsmWriter<D>,
     /// Index of the input whose tag pages can be reused, provided that it contains every output series.
-    followed: Option<usize>,
+    tag_source: Option<usize>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
-    kept: Kept,
+    version_filter: VersionFilter,
     /// True if rows may have versions.
     has_versions: bool,
     /// True if the output uses the cold encodings. Blocks from files that do not are then re-encoded.
     is_cold: bool,
     read_ahead_bytes: u64,
-    gathered_bytes_max: u64,
+    buffered_bytes_max: u64,
     charge: Charge,
     /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
-    with_it: SmallVec<[usize; 16]>,
+    current_inputs: SmallVec<[usize; 16]>,
     /// Reusable row buffer for the small-series fast path.
     small: SmallRows,
-    pub counts: MergeCounts,
+    pub counts: CompactionCounts,
 }
 
 impl<D: Disk> Merge<D> {
@@ -119,45 +119,45 @@ impl<D: Disk> Merge<D> {
     pub async fn start(
         disk: &D,
         pool: &Pool,
-        blocks: &Rc<BlockCache>,
+        block_cache: &Rc<BlockCache>,
         path: &str,
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
-        kept: impl Into<Kept>,
+        version_filter: impl Into<VersionFilter>,
         temperature: Temperature,
     ) -> Result<Self> {
-        let kept = kept.into();
-        let is_whole = matches!(kept, Kept::All(_));
-        let mut lanes = Vec::with_capacity(files.len());
+        let version_filter = version_filter.into();
+        let keeps_all_values = matches!(version_filter, VersionFilter::All(_));
+        let mut inputs = Vec::with_capacity(files.len());
         for file in files {
-            lanes.push(Lane::open(file).await?);
+            inputs.push(CompactionInput::open(file).await?);
         }
-        let read_ahead_bytes = pool.max() / READ_AHEAD_PART / lanes.len().max(1) as u64;
-        let mut writer = TsmWriter::create(disk, path, temperature).await?.keep_in(blocks);
+        let read_ahead_bytes = pool.max() / READ_AHEAD_POOL_DIVISOR / inputs.len().max(1) as u64;
+        let mut writer = TsmWriter::create(disk, path, temperature).await?.with_cache(block_cache);
         // Tag pages cannot be reused if rows may be dropped, because a whole series could disappear.
-        let followed = (0..lanes.len()).rev().max_by_key(|at| lanes[*at].reader.meta().series);
-        let followed = followed.filter(|_| tombstones.is_empty() && is_whole);
-        if let Some(at) = followed {
-            writer = writer.follow(&lanes[at].reader).await?;
+        let tag_source = (0..inputs.len()).rev().max_by_key(|at| inputs[*at].reader.meta().series);
+        let tag_source = tag_source.filter(|_| tombstones.is_empty() && keeps_all_values);
+        if let Some(at) = tag_source {
+            writer = writer.reuse_tags_from(&inputs[at].reader).await?;
         }
         let is_cold = temperature == Temperature::Cold;
-        let has_versions = !is_whole || lanes.iter().any(|lane| lane.reader.meta().has_versions);
+        let has_versions = !keeps_all_values || inputs.iter().any(|input| input.reader.meta().has_versions);
         Ok(Self {
-            lanes,
+            inputs,
             cache: None,
             writer,
-            followed,
+            tag_source,
             tombstones,
-            kept,
+            version_filter,
             has_versions,
             is_cold,
             read_ahead_bytes: read_ahead_bytes.clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES),
-            gathered_bytes_max: pool.max() / GATHERED_PART,
+            buffered_bytes_max: pool.max() / BUFFERED_POOL_DIVISOR,
             charge: Charge::new(pool),
             key: Vec::new(),
-            with_it: SmallVec::new(),
+            current_inputs: SmallVec::new(),
             small: SmallRows::default(),
-            counts: MergeCounts::default(),
+            counts: CompactionCounts::default(),
         })
     }
 
@@ -166,21 +166,21 @@ impl<D: Disk> Merge<D> {
         &mut self,
         index: Rc<RefCell<ActiveIndex>>,
         sealed: Rc<RefCell<Cache>>,
-        pace: &Pace,
+        pace: &YieldBudget,
     ) {
-        let cache = CacheLane::open(index, sealed, pace).await;
-        self.has_versions |= cache.keeps_versions();
+        let cache = CacheInput::open(index, sealed, pace).await;
+        self.has_versions |= cache.tracks_versions();
         self.cache = Some(cache);
     }
 
     /// Merges about `budget` bytes of input and returns whether more remains. Fails with [`Error::Full`] if
     /// the pool is too small for this many files.
-    pub async fn step(&mut self, budget: u64, pace: &Pace) -> Result<bool> {
+    pub async fn step(&mut self, budget: u64, pace: &YieldBudget) -> Result<bool> {
         let until = self.counts.bytes_read + budget;
         loop {
             let mut is_filled = false;
-            for lane in &mut self.lanes {
-                is_filled |= lane.fill(self.read_ahead_bytes, &mut self.counts).await?;
+            for input in &mut self.inputs {
+                is_filled |= input.fill(self.read_ahead_bytes, &mut self.counts).await?;
             }
             if is_filled {
                 self.charge(0)?;
@@ -189,8 +189,8 @@ impl<D: Disk> Merge<D> {
                 }
             }
             let Some(is_cached) = self.find_next() else { return Ok(false) };
-            let followed = self.followed.filter(|at| self.with_it.contains(at));
-            let position = followed.and_then(|at| Some(self.lanes[at].next()?.position));
+            let tag_source = self.tag_source.filter(|at| self.current_inputs.contains(at));
+            let position = tag_source.and_then(|at| Some(self.inputs[at].peek()?.position));
             self.writer.begin_series_at(&self.key, position)?;
             if !self.merge_small(is_cached, pace).await? {
                 self.merge_series(is_cached, pace).await?;
@@ -204,27 +204,27 @@ impl<D: Disk> Merge<D> {
     /// Finds the next series and sets `key` and `current_inputs`. Returns whether the cache also contains the
     /// series, or `None` if all inputs are exhausted.
     fn find_next(&mut self) -> Option<bool> {
-        self.with_it.clear();
+        self.current_inputs.clear();
         let mut next: Option<&Vec<u8>> = None;
-        for (at, lane) in self.lanes.iter().enumerate() {
-            let Some(series) = lane.next() else { continue };
+        for (at, input) in self.inputs.iter().enumerate() {
+            let Some(series) = input.peek() else { continue };
             match next.map_or(Ordering::Less, |next| series.key.cmp(next)) {
                 Ordering::Less => {
                     next = Some(&series.key);
-                    self.with_it.clear();
-                    self.with_it.push(at);
+                    self.current_inputs.clear();
+                    self.current_inputs.push(at);
                 }
-                Ordering::Equal => self.with_it.push(at),
+                Ordering::Equal => self.current_inputs.push(at),
                 Ordering::Greater => {}
             }
         }
         let mut is_cached = false;
-        if let Some(key) = self.cache.as_ref().and_then(CacheLane::key) {
+        if let Some(key) = self.cache.as_ref().and_then(CacheInput::key) {
             let order = next.map_or(Ordering::Less, |next| key.cmp(next));
             is_cached = order.is_le();
             if order.is_lt() {
                 next = Some(key);
-                self.with_it.clear();
+                self.current_inputs.clear();
             }
         }
         self.key.clear();
@@ -234,37 +234,42 @@ impl<D: Disk> Merge<D> {
 
     /// Merges the current series on the fast path if it is small and there are no tombstones. Returns false
     /// if the fast path does not apply.
-    async fn merge_small(&mut self, is_cached: bool, pace: &Pace) -> Result<bool> {
+    async fn merge_small(&mut self, is_cached: bool, pace: &YieldBudget) -> Result<bool> {
         if self.is_cold || self.has_versions || !self.tombstones.is_empty() {
             return Ok(false);
         }
-        let lanes: SmallVec<[&Lane<D>; 16]> = self.with_it.iter().map(|&at| &self.lanes[at]).collect();
-        let cached = self.cache.as_ref().filter(|_| is_cached).map(CacheLane::all_rows);
-        if cached == Some(None) || !self.small.gather(&lanes, cached.flatten(), &mut self.writer)? {
+        let inputs: SmallVec<[&CompactionInput<D>; 16]> =
+            self.current_inputs.iter().map(|&at| &self.inputs[at]).collect();
+        let cached = self.cache.as_ref().filter(|_| is_cached).map(CacheInput::all_rows);
+        if cached == Some(None) || !self.small.gather(&inputs, cached.flatten(), &mut self.writer)? {
             return Ok(false);
         }
-        self.counts.blocks_merged += lanes.len() as u64;
-        drop(lanes);
+        self.counts.blocks_merged += inputs.len() as u64;
+        drop(inputs);
         self.small.write(&mut self.writer).await?;
-        for &at in &self.with_it {
-            let lane = &mut self.lanes[at];
-            if let Some(series) = lane.ahead.pop_front() {
-                lane.recycle(series);
+        for &at in &self.current_inputs {
+            let input = &mut self.inputs[at];
+            if let Some(series) = input.buffered.pop_front() {
+                input.recycle(series);
             }
         }
-        pace.spent(SMALL_SERIES_WORK + 10 * self.small.len() as u64).await;
+        pace.consume(SMALL_SERIES_WORK + 10 * self.small.len() as u64).await;
         Ok(true)
     }
 
     /// Completes the output file, syncs it and gives it its final name. The metadata is `None` if no rows
     /// remained.
-    pub async fn finish(self) -> Result<(Option<FileMeta>, MergeCounts)> {
-        let metas = self.lanes.iter().map(|lane| lane.reader.meta());
-        let cache = self.cache.as_ref().map(CacheLane::versions);
+    pub async fn finish(self) -> Result<(Option<FileMeta>, CompactionCounts)> {
+        let metas = self.inputs.iter().map(|input| input.reader.meta());
+        let cache = self.cache.as_ref().map(CacheInput::versions);
         let versions = || metas.clone().map(|meta| (meta.version_min, meta.version_max)).chain(cache);
         let version_min = versions().map(|(min, _)| min).min().unwrap_or_default();
-        let named = if let Kept::Within { settled, .. } = self.kept { last_before(settled) } else { (0, 0) };
-        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default().max(named);
+        let assigned_version = if let VersionFilter::Within { watermark: settled, .. } = self.version_filter {
+            predecessor(settled)
+        } else {
+            (0, 0)
+        };
+        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default().max(assigned_version);
         let meta = self.writer.finish(version_min, version_max).await?;
         Ok((meta, self.counts))
     }
@@ -275,143 +280,145 @@ impl<D: Disk> Merge<D> {
     }
 
     /// Updates the pool charge to the current memory usage, including `buffered` bytes of decoded rows.
-    fn charge(&mut self, gathered: u64) -> Result<()> {
-        let ahead: u64 = self.lanes.iter().map(|lane| lane.held_bytes).sum();
-        let cached = self.cache.as_ref().map_or(0, CacheLane::bytes);
-        self.charge.set(ahead + cached + gathered + self.writer.memory_bytes() as u64);
+    fn charge(&mut self, buffered: u64) -> Result<()> {
+        let read_ahead: u64 = self.inputs.iter().map(|input| input.buffered_bytes).sum();
+        let cached = self.cache.as_ref().map_or(0, CacheInput::bytes);
+        self.charge.set(read_ahead + cached + buffered + self.writer.memory_bytes() as u64);
         let pool = self.charge.pool();
-        match self.lanes.len() > FILES_MIN && pool.used() > pool.max() {
-            true => Err(pool.refuse()),
+        match self.inputs.len() > FILES_MIN && pool.used() > pool.max() {
+            true => Err(pool.reject()),
             false => Ok(()),
         }
     }
 
-    async fn merge_series(&mut self, is_cached: bool, pace: &Pace) -> Result<()> {
-        let mut parts: Vec<Part> = Vec::new();
-        for &at in &self.with_it {
-            let lane = &mut self.lanes[at];
-            if let Some(series) = lane.ahead.pop_front() {
-                let masks: Vec<Mask> = masks(&self.tombstones, lane.id, &self.key).collect();
-                parts.push(Part { lane: at, series, masks });
+    async fn merge_series(&mut self, is_cached: bool, pace: &YieldBudget) -> Result<()> {
+        let mut parts: Vec<InputSeries> = Vec::new();
+        for &at in &self.current_inputs {
+            let input = &mut self.inputs[at];
+            if let Some(series) = input.buffered.pop_front() {
+                let masks: Vec<Mask> = masks(&self.tombstones, input.id, &self.key).collect();
+                parts.push(InputSeries { input: at, series, masks });
             }
         }
-        let mut gathered = Gathered::default();
+        let mut buffered = RowBuffer::default();
         loop {
-            let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheLane::next_time);
-            let first = first_part(&parts);
+            let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
+            let first = earliest_part(&parts);
             let is_cache_next =
                 cached.is_some_and(|time| first.is_none_or(|at| time < parts[at].next_time()));
             if let Some(cache) = self.cache.as_mut().filter(|_| is_cache_next) {
-                gathered.add(self.lanes.len(), cache.take_rows(pace).await);
+                buffered.add(self.inputs.len(), cache.take_rows(pace).await);
             } else if let Some(at) = first {
-                self.merge_block(&mut parts, at, cached, &mut gathered, pace).await?;
+                self.merge_block(&mut parts, at, cached, &mut buffered, pace).await?;
             } else {
                 break;
             }
-            self.charge(gathered.bytes)?;
-            let is_much = gathered.rows >= GATHERED_ROWS_MAX || gathered.bytes >= self.gathered_bytes_max;
-            if is_much && let Some(next) = self.next_time(&parts, is_cached) {
-                self.write_gathered(&mut gathered, next, false, pace).await?;
+            self.charge(buffered.bytes)?;
+            let should_flush =
+                buffered.rows >= BUFFERED_ROWS_MAX || buffered.bytes >= self.buffered_bytes_max;
+            if should_flush && let Some(next) = self.next_time(&parts, is_cached) {
+                self.flush_buffered(&mut buffered, next, false, pace).await?;
             }
         }
         for part in parts {
-            self.lanes[part.lane].recycle(part.series);
+            self.inputs[part.input].recycle(part.series);
         }
-        self.write_gathered(&mut gathered, i64::MAX, true, pace).await
+        self.flush_buffered(&mut buffered, i64::MAX, true, pace).await
     }
 
     /// Returns the earliest timestamp of the current series that has not been buffered yet.
-    fn next_time(&self, parts: &[Part], is_cached: bool) -> Option<i64> {
-        let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheLane::next_time);
-        first_part(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
+    fn next_time(&self, parts: &[InputSeries], is_cached: bool) -> Option<i64> {
+        let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
+        earliest_part(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
     }
 
     /// Copies the next block of `parts[at]` to the output, or decodes and buffers its rows. `cached` is the
     /// timestamp of the next row in the cache.
     async fn merge_block(
         &mut self,
-        parts: &mut [Part],
+        parts: &mut [InputSeries],
         at: usize,
         cached: Option<i64>,
-        gathered: &mut Gathered,
-        pace: &Pace,
+        buffered: &mut RowBuffer,
+        pace: &YieldBudget,
     ) -> Result<()> {
-        let lane = &self.lanes[parts[at].lane];
-        let taken =
-            lane.take_block(&mut parts[at].series.blocks, self.read_ahead_bytes, &mut self.counts).await?;
-        let Some((block, bytes)) = taken else { return Ok(()) };
+        let input = &self.inputs[parts[at].input];
+        let popped =
+            input.take_block(&mut parts[at].series.blocks, self.read_ahead_bytes, &mut self.counts).await?;
+        let Some((block, bytes)) = popped else { return Ok(()) };
         let span = TimeRange::new(block.min_time, block.max_time.saturating_add(1));
-        let next_block = first_part(parts).map(|at| &parts[at].series.blocks[0].0);
+        let next_block = earliest_part(parts).map(|at| &parts[at].series.blocks[0].0);
         let next = next_block.map(|next| next.min_time).into_iter().chain(cached).min();
         let is_large = |rows| rows >= COPY_ROWS_MIN;
         let is_masked = parts[at].masks.iter().any(|mask| mask.time.overlaps(&span));
-        let is_alone = gathered.time_max() < block.min_time && next.is_none_or(|next| next > block.max_time);
+        let is_disjoint =
+            buffered.time_max() < block.min_time && next.is_none_or(|next| next > block.max_time);
         // Re-encoding a small block gains nothing unless it has a small neighbor to be merged with.
-        let is_to_copy = is_large(block.rows)
-            || (gathered.is_empty() && cached.is_none() && next_block.is_none_or(|next| is_large(next.rows)));
-        let is_fit = (self.is_cold == lane.reader.meta().is_cold || !self.is_cold)
-            && !lane.has_versions(&block)
-            && matches!(self.kept, Kept::All(_));
-        if is_alone && is_to_copy && is_fit && !is_masked {
-            self.write_gathered(gathered, i64::MAX, true, pace).await?;
+        let should_copy = is_large(block.rows)
+            || (buffered.is_empty() && cached.is_none() && next_block.is_none_or(|next| is_large(next.rows)));
+        let can_copy = (self.is_cold == input.reader.meta().is_cold || !self.is_cold)
+            && !input.has_versions(&block)
+            && matches!(self.version_filter, VersionFilter::All(_));
+        if is_disjoint && should_copy && can_copy && !is_masked {
+            self.flush_buffered(buffered, i64::MAX, true, pace).await?;
             let length = bytes.len() as u64;
-            let lane = &self.lanes[parts[at].lane];
-            self.writer.copy_block_bytes(&lane.reader, &block, bytes).await?;
+            let input = &self.inputs[parts[at].input];
+            self.writer.copy_block_bytes(&input.reader, &block, bytes).await?;
             self.counts.blocks_copied += 1;
-            pace.spent(1024 + length).await;
+            pace.consume(1024 + length).await;
             return Ok(());
         }
-        let mut rows = lane.decode(&block, &bytes)?;
+        let mut rows = input.decode(&block, &bytes)?;
         self.counts.blocks_merged += 1;
         parts[at].masks.iter().for_each(|mask| mask.apply(&mut rows));
         if self.has_versions {
-            rows.count_as(lane.floor);
+            rows.set_version_floor(input.floor);
         }
-        pace.spent(work_of(&rows)).await;
-        gathered.add(parts[at].lane, rows);
+        pace.consume(estimate_work(&rows)).await;
+        buffered.add(parts[at].input, rows);
         Ok(())
     }
 
     /// Writes the buffered rows before `cutoff`, or all of them if it is `i64::MAX`. Unless `flush_partial`
     /// is set, rows that do not fill a last block stay buffered.
-    async fn write_gathered(
+    async fn flush_buffered(
         &mut self,
-        gathered: &mut Gathered,
+        buffered: &mut RowBuffer,
         cutoff: i64,
-        with_rest: bool,
-        pace: &Pace,
+        flush_partial: bool,
+        pace: &YieldBudget,
     ) -> Result<()> {
-        let parts = gathered.take_before(cutoff);
+        let parts = buffered.take_before(cutoff);
         let last = parts.len().saturating_sub(1);
         for (at, part) in parts.into_iter().enumerate() {
-            let mut rows = merged(part, pace).await;
+            let mut rows = merge_rows(part, pace).await;
             let rest = rows.len() % BLOCK_ROWS_MAX;
-            if at == last && !with_rest && rest > 0 {
+            if at == last && !flush_partial && rest > 0 {
                 // No later rows overlap these, so they can be attributed to the oldest input.
-                gathered.add_oldest(rows.part(rows.len() - rest, rows.len()));
+                buffered.add_oldest(rows.slice(rows.len() - rest, rows.len()));
                 rows.truncate(rows.len() - rest);
             }
             if self.has_versions {
-                self.kept.apply(&mut rows);
+                self.version_filter.apply(&mut rows);
             }
             if rows.is_empty() {
                 continue;
             }
             write_rows(&mut self.writer, &rows).await?;
-            pace.spent(work_of(&rows)).await;
+            pace.consume(estimate_work(&rows)).await;
         }
         Ok(())
     }
 }
 
 /// The unprocessed blocks of the current series in one input.
-struct Part {
-    lane: usize,
+struct InputSeries {
+    input: usize,
     series: Series,
     masks: Vec<Mask>,
 }
 
-impl Part {
+impl InputSeries {
     /// Returns the start time of the next block, or `i64::MAX` if there is none.
     fn next_time(&self) -> i64 {
         self.series.blocks.front().map_or(i64::MAX, |(block, _)| block.min_time)
@@ -419,20 +426,20 @@ impl Part {
 }
 
 /// Returns the index of the part whose next block starts first. Ties go to the oldest input.
-fn first_part(parts: &[Part]) -> Option<usize> {
+fn earliest_part(parts: &[InputSeries]) -> Option<usize> {
     let has_blocks = |at: &usize| !parts[*at].series.blocks.is_empty();
     (0..parts.len()).filter(has_blocks).min_by_key(|at| parts[*at].next_time())
 }
 
 /// Decoded rows waiting to be written, each run tagged with the index of its input.
 #[derive(Default)]
-struct Gathered {
+struct RowBuffer {
     parts: Vec<(usize, Rows)>,
     rows: usize,
     bytes: u64,
 }
 
-impl Gathered {
+impl RowBuffer {
     fn is_empty(&self) -> bool {
         self.rows == 0
     }
@@ -441,11 +448,11 @@ impl Gathered {
         self.parts.iter().filter_map(|(_, rows)| rows.times.last()).copied().max().unwrap_or(i64::MIN)
     }
 
-    fn add(&mut self, lane: usize, rows: Rows) {
+    fn add(&mut self, input: usize, rows: Rows) {
         if !rows.is_empty() {
             self.rows += rows.len();
             self.bytes += rows.bytes() as u64;
-            self.parts.push((lane, rows));
+            self.parts.push((input, rows));
         }
     }
 
@@ -459,20 +466,20 @@ impl Gathered {
     /// groups that are small enough to merge, each ordered oldest input first.
     fn take_before(&mut self, cutoff: i64) -> Vec<Vec<Rows>> {
         // The sort is stable, so runs from the same input keep their order.
-        self.parts.sort_by_key(|(lane, _)| *lane);
+        self.parts.sort_by_key(|(input, _)| *input);
         let mut taken = Vec::with_capacity(self.parts.len());
         (self.rows, self.bytes) = (0, 0);
-        for (lane, mut rows) in std::mem::take(&mut self.parts) {
+        for (input, mut rows) in std::mem::take(&mut self.parts) {
             if cutoff < i64::MAX && rows.times.last().is_some_and(|&last| last >= cutoff) {
                 let mut later = rows.clone();
-                later.cut_to(TimeRange::new(cutoff, i64::MAX));
-                rows.cut_to(TimeRange::new(i64::MIN, cutoff));
-                self.add(lane, later);
+                later.retain_range(TimeRange::new(cutoff, i64::MAX));
+                rows.retain_range(TimeRange::new(i64::MIN, cutoff));
+                self.add(input, later);
             }
             if !rows.is_empty() {
                 taken.push(rows);
             }
         }
-        in_parts(taken)
+        split_for_merge(taken)
     }
 }

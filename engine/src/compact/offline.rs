@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::pool::Pool;
 use crate::shard::FileSet;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::BlockCache;
 
 /// Input bytes per compaction step. Steps can be large because no other task is waiting.
@@ -23,21 +23,30 @@ const MERGE_BYTES_MAX: u64 = 128 << 20;
 ///
 /// If the shard has a single file without tombstones or versions, returns that file. Otherwise writes a new
 /// file at `path`.
-pub async fn whole_file<D: Disk>(disk: &D, folder: &str, path: &str) -> Result<Option<String>> {
-    let manifest = Manifest::read(disk, folder, &disk.list(folder).await?).await?;
-    let blocks = BlockCache::new(0);
-    let set = FileSet::new(manifest, &[], disk, folder, &blocks)?;
+pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) -> Result<Option<String>> {
+    let manifest = Manifest::read(disk, dir, &disk.list(dir).await?).await?;
+    let block_cache = BlockCache::new(0);
+    let set = FileSet::new(manifest, &[], disk, dir, &block_cache)?;
     if let ([file], []) = (set.files.as_slice(), set.tombstones.as_slice())
         && file.entry.versions.is_none()
     {
         return Ok(Some(file.path().to_owned()));
     }
-    let (pool, pace) = (Pool::new("merge", MERGE_BYTES_MAX), Pace::new());
+    let (pool, pace) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
     // Versions are not needed in a standalone file.
-    let settled = (0, 0)..(u64::MAX, u64::MAX);
+    let obsolete_versions = (0, 0)..(u64::MAX, u64::MAX);
     let tombstones = Rc::clone(&set.tombstones);
-    let mut merge =
-        Merge::start(disk, &pool, &blocks, path, &set.files, tombstones, settled, Temperature::Hot).await?;
+    let mut merge = Merge::start(
+        disk,
+        &pool,
+        &block_cache,
+        path,
+        &set.files,
+        tombstones,
+        obsolete_versions,
+        Temperature::Hot,
+    )
+    .await?;
     loop {
         match merge.step(STEP_BYTES, &pace).await {
             Ok(true) => {}

@@ -1,33 +1,33 @@
 //! A yielding variant of `Rows::sort_and_deduplicate`. The functions own their rows, so canceling one leaves
 //! no partly sorted state behind.
 
-use crate::model::{Column, Field, Rows, TimeOrder};
-use crate::task::yield_budget::Pace;
+use crate::model::{Column, Field, IncrementalSort, Rows};
+use crate::task::yield_budget::YieldBudget;
 
 /// Inputs with up to this many values, including timestamps, are sorted without yielding. That takes at most
 /// 0.5 ms.
-const VALUES_AT_ONCE_MAX: usize = 50_000;
+const SYNC_SORT_VALUES_MAX: usize = 50_000;
 /// The number of values that are moved between yield points when sorting a larger input.
-const VALUES_OF_A_STEP: usize = 10_000;
+const VALUES_PER_STEP: usize = 10_000;
 
 /// Merges the rows of several sources, given oldest first, into one sorted run.
-pub(crate) async fn merged(sources: Vec<Rows>, pace: &Pace) -> Rows {
+pub(crate) async fn merge_rows(sources: Vec<Rows>, pace: &YieldBudget) -> Rows {
     let mut sources = sources.into_iter();
     let mut all = sources.next().unwrap_or_default();
     sources.for_each(|rows| all.append(&rows));
-    in_order(all, pace).await
+    sort_rows(all, pace).await
 }
 
 /// Sorts and deduplicates rows so that timestamps strictly increase, yielding periodically.
-pub(crate) async fn in_order(mut rows: Rows, pace: &Pace) -> Rows {
+pub(crate) async fn sort_rows(mut rows: Rows, pace: &YieldBudget) -> Rows {
     let width = rows.columns.len() + 1;
-    if rows.len() * width <= VALUES_AT_ONCE_MAX || rows.is_in_order() {
-        rows.bring_to_order();
+    if rows.len() * width <= SYNC_SORT_VALUES_MAX || rows.is_in_order() {
+        rows.sort_and_deduplicate();
         return rows;
     }
-    let mut order = TimeOrder::default();
-    while !order.is_whole(rows.len()) {
-        pace.spent(order.step(&rows.times)).await;
+    let mut order = IncrementalSort::default();
+    while !order.is_complete(rows.len()) {
+        pace.consume(order.step(&rows.times)).await;
     }
     let column_for = |field: &Field| {
         // Reserve up front, because growing later would reallocate all columns in a single step.
@@ -37,12 +37,12 @@ pub(crate) async fn in_order(mut rows: Rows, pace: &Pace) -> Rows {
     };
     let columns = rows.fields.iter().map(column_for).collect();
     let mut ordered = Rows { times: Vec::with_capacity(rows.len()), fields: rows.fields.clone(), columns };
-    for picked in order.positions().chunks((VALUES_OF_A_STEP / width).max(1)) {
+    for picked in order.positions().chunks((VALUES_PER_STEP / width).max(1)) {
         let before = ordered.len();
-        ordered.append_picked(&rows, picked);
+        ordered.append_gathered(&rows, picked);
         // The last row of the previous step may have the same timestamp as the first row of this one.
-        ordered.merge_from(before.saturating_sub(1));
-        pace.spent(10 * (picked.len() * width) as u64).await;
+        ordered.deduplicate_from(before.saturating_sub(1));
+        pace.consume(10 * (picked.len() * width) as u64).await;
     }
     ordered
 }
@@ -75,30 +75,30 @@ mod tests {
     }
 
     #[test]
-    fn many_rows_out_of_order_are_brought_to_order_with_others_in_between() {
-        let twice = (0..60_000).map(|row| row * 7_919 % 30_011);
-        let of_one_time = (0..9_000).map(|_| 5);
-        for rows in [rows_at(twice.chain(of_one_time)), rows_at((0..40_000).chain(20_000..60_000))] {
+    fn large_unsorted_input_yields_while_sorting() {
+        let duplicates = (0..60_000).map(|row| row * 7_919 % 30_011);
+        let same_timestamp = (0..9_000).map(|_| 5);
+        for rows in [rows_at(duplicates.chain(same_timestamp)), rows_at((0..40_000).chain(20_000..60_000))] {
             let mut expected = rows.clone();
-            expected.bring_to_order();
-            let pace = Pace::new();
-            let mut ordering = Box::pin(in_order(rows, &pace));
-            let (mut gave_way, mut ordered) = (0, None);
+            expected.sort_and_deduplicate();
+            let pace = YieldBudget::new();
+            let mut ordering = Box::pin(sort_rows(rows, &pace));
+            let (mut polls, mut ordered) = (0, None);
             while ordered.is_none() {
                 ordered = block_on(poll_once(&mut ordering));
-                gave_way += 1;
+                polls += 1;
             }
-            assert!(gave_way > 10, "only {gave_way} polls");
+            assert!(polls > 10, "only {polls} polls");
             assert!(ordered == Some(expected));
         }
     }
 
     #[test]
-    fn few_rows_and_rows_in_order_are_not_waited_for() {
+    fn small_or_sorted_input_does_not_yield() {
         for rows in [rows_at((0..1_000).rev()), rows_at(0..100_000)] {
             let mut expected = rows.clone();
-            expected.bring_to_order();
-            assert!(block_on(poll_once(in_order(rows, &Pace::new()))) == Some(expected));
+            expected.sort_and_deduplicate();
+            assert!(block_on(poll_once(sort_rows(rows, &YieldBudget::new()))) == Some(expected));
         }
     }
 }

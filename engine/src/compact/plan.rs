@@ -20,14 +20,14 @@ pub const LEVEL_MAX: u8 = 4;
 /// The level of a fully compacted file.
 pub const LEVEL_FULL: u8 = 5;
 /// A cold shard gets a full compaction when more than 1/N of its bytes are below [`LEVEL_FULL`].
-pub const FULL_UNFULL_PART: u64 = 8;
+pub const FULL_COMPACTION_DIVISOR: u64 = 8;
 /// A file with more tombstones than this is rewritten even in a hot shard, because each tombstone costs every
 /// scan one comparison per series.
 pub const TOMBSTONES_MAX: usize = 64;
 
 /// The planner's input for one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileFacts {
+pub struct FileSummary {
     pub level: u8,
     pub bytes: u64,
     /// The number of tombstones that mask the file, plus one if its versions are obsolete.
@@ -40,7 +40,7 @@ pub const FILES_MIN: usize = 3;
 
 /// The planner's input for the shard as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardFacts {
+pub struct ShardSummary {
     /// True if the shard has been idle long enough to be considered for a full compaction.
     pub is_cold: bool,
     /// True if the shard has been cold for so long that it is fully compacted regardless of cost.
@@ -58,7 +58,7 @@ pub struct Plan {
 }
 
 /// Returns the next compaction to run, or `None` if none is needed.
-pub fn plan(files: &[FileFacts], shard: ShardFacts) -> Option<Plan> {
+pub fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
     let files_max = shard.files_max.clamp(FILES_MIN, COMPACTION_FILES_MAX);
     if shard.is_cold
         && let Some(plan) = plan_full(files, shard.is_overdue, files_max)
@@ -70,18 +70,19 @@ pub fn plan(files: &[FileFacts], shard: ShardFacts) -> Option<Plan> {
 
 /// Returns the quantity that every plan reduces: the number of files, plus the number of files below
 /// [`LEVEL_FULL`], plus the tombstones of each file.
-pub fn measure(files: &[FileFacts]) -> usize {
-    let unfull = files.iter().filter(|file| file.level < LEVEL_FULL).count();
-    files.len() + unfull + files.iter().map(|file| file.tombstones).sum::<usize>()
+pub fn remaining_work(files: &[FileSummary]) -> usize {
+    let uncompacted = files.iter().filter(|file| file.level < LEVEL_FULL).count();
+    files.len() + uncompacted + files.iter().map(|file| file.tombstones).sum::<usize>()
 }
 
 /// Plans a full compaction. If there are more than `files_max` files, it takes several rounds.
-fn plan_full(files: &[FileFacts], is_overdue: bool, files_max: usize) -> Option<Plan> {
+fn plan_full(files: &[FileSummary], is_overdue: bool, files_max: usize) -> Option<Plan> {
     let bytes: u64 = files.iter().map(|file| file.bytes).sum();
-    let unfull: u64 = files.iter().filter(|file| file.level < LEVEL_FULL).map(|file| file.bytes).sum();
+    let uncompacted: u64 = files.iter().filter(|file| file.level < LEVEL_FULL).map(|file| file.bytes).sum();
     let is_masked = files.iter().any(|file| file.tombstones > 0);
-    let is_due =
-        is_masked || unfull > bytes / FULL_UNFULL_PART || (is_overdue && (unfull > 0 || files.len() > 1));
+    let is_due = is_masked
+        || uncompacted > bytes / FULL_COMPACTION_DIVISOR
+        || (is_overdue && (uncompacted > 0 || files.len() > 1));
     if !is_due || files.is_empty() {
         return None;
     }
@@ -95,7 +96,7 @@ fn plan_full(files: &[FileFacts], is_overdue: bool, files_max: usize) -> Option<
 
 /// Plans a compaction of the first long enough run of adjacent files, trying the lowest level first. A run
 /// may include files of lower levels.
-fn plan_level(files: &[FileFacts], files_max: usize) -> Option<Plan> {
+fn plan_level(files: &[FileSummary], files_max: usize) -> Option<Plan> {
     for level in LEVEL_SNAPSHOT..LEVEL_MAX {
         let mut start = 0;
         for at in 0..=files.len() {
@@ -113,7 +114,7 @@ fn plan_level(files: &[FileFacts], files_max: usize) -> Option<Plan> {
 }
 
 /// Plans the rewrite of a single file that has too many tombstones.
-fn plan_masked(files: &[FileFacts]) -> Option<Plan> {
+fn plan_masked(files: &[FileSummary]) -> Option<Plan> {
     let start = files.iter().position(|file| file.tombstones > TOMBSTONES_MAX)?;
     Some(Plan { start, count: 1, level: files[start].level })
 }
@@ -124,15 +125,16 @@ mod tests {
 
     use super::*;
 
-    fn file(level: u8, bytes: u64) -> FileFacts {
-        FileFacts { level, bytes, tombstones: 0 }
+    fn file(level: u8, bytes: u64) -> FileSummary {
+        FileSummary { level, bytes, tombstones: 0 }
     }
 
-    const HOT: ShardFacts = ShardFacts { is_cold: false, is_overdue: false, files_max: COMPACTION_FILES_MAX };
-    const COLD: ShardFacts = ShardFacts { is_cold: true, ..HOT };
+    const HOT: ShardSummary =
+        ShardSummary { is_cold: false, is_overdue: false, files_max: COMPACTION_FILES_MAX };
+    const COLD: ShardSummary = ShardSummary { is_cold: true, ..HOT };
 
     #[test]
-    fn neighbours_of_a_level_become_one_of_the_next() {
+    fn adjacent_files_merge_into_next_level() {
         let snapshots = vec![file(1, 10); FAN_IN];
         assert_eq!(plan(&snapshots, HOT), Some(Plan { start: 0, count: FAN_IN, level: 2 }));
         assert_eq!(plan(&snapshots[1..], HOT), None);
@@ -142,11 +144,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cold_shard_is_made_full_only_when_enough_of_it_is_not() {
+    fn full_compaction_requires_enough_uncompacted_bytes() {
         assert_eq!(plan(&[file(1, 1)], COLD), Some(Plan { start: 0, count: 1, level: LEVEL_FULL }));
         assert_eq!(plan(&[file(LEVEL_FULL, 1)], COLD), None);
         assert_eq!(plan(&[file(LEVEL_FULL, 100), file(1, 5)], COLD), None);
-        let overdue = ShardFacts { is_overdue: true, ..COLD };
+        let overdue = ShardSummary { is_overdue: true, ..COLD };
         let full = Some(Plan { start: 0, count: 2, level: LEVEL_FULL });
         assert_eq!(plan(&[file(LEVEL_FULL, 100), file(1, 5)], overdue), full);
         assert_eq!(plan(&[file(LEVEL_FULL, 100), file(1, 50)], COLD), full);
@@ -154,11 +156,11 @@ mod tests {
     }
 
     #[test]
-    fn tombstones_are_applied_when_the_shard_is_cold_or_has_many() {
-        let masked = FileFacts { level: LEVEL_FULL, bytes: 10, tombstones: 1 };
+    fn tombstones_are_applied_when_cold_or_over_limit() {
+        let masked = FileSummary { level: LEVEL_FULL, bytes: 10, tombstones: 1 };
         assert_eq!(plan(&[masked], COLD), Some(Plan { start: 0, count: 1, level: LEVEL_FULL }));
         assert_eq!(plan(&[masked], HOT), None);
-        let masked = FileFacts { tombstones: TOMBSTONES_MAX + 1, ..masked };
+        let masked = FileSummary { tombstones: TOMBSTONES_MAX + 1, ..masked };
         assert_eq!(plan(&[file(1, 1), masked], HOT), Some(Plan { start: 1, count: 1, level: LEVEL_FULL }));
     }
 
@@ -166,25 +168,25 @@ mod tests {
         /// For any set of files, each plan reduces the remaining work until no plan is left. A cold, overdue
         /// shard ends up as one file without tombstones.
         #[test]
-        fn every_plan_shrinks_the_measure(
+        fn every_plan_reduces_remaining_work(
             files in prop::collection::vec((1u8..=LEVEL_FULL, 1u64..1000, 0usize..100), 0..80),
             is_cold: bool,
             is_overdue: bool,
             files_max in 0usize..20,
         ) {
-            let shard = ShardFacts { is_cold, is_overdue, files_max };
-            let mut files: Vec<FileFacts> = files
+            let shard = ShardSummary { is_cold, is_overdue, files_max };
+            let mut files: Vec<FileSummary> = files
                 .into_iter()
-                .map(|(level, bytes, tombstones)| FileFacts { level, bytes, tombstones })
+                .map(|(level, bytes, tombstones)| FileSummary { level, bytes, tombstones })
                 .collect();
             while let Some(plan) = plan(&files, shard) {
-                let before = measure(&files);
+                let before = remaining_work(&files);
                 prop_assert!(plan.count >= 1 && plan.count <= COMPACTION_FILES_MAX);
                 let merged = &files[plan.start..plan.start + plan.count];
                 let bytes = merged.iter().map(|file| file.bytes).sum();
-                let merged = FileFacts { level: plan.level, bytes, tombstones: 0 };
+                let merged = FileSummary { level: plan.level, bytes, tombstones: 0 };
                 files.splice(plan.start..plan.start + plan.count, [merged]);
-                prop_assert!(measure(&files) < before, "{plan:?} {files:?}");
+                prop_assert!(remaining_work(&files) < before, "{plan:?} {files:?}");
             }
             if is_cold && is_overdue && !files.is_empty() {
                 prop_assert_eq!(files.len(), 1);

@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 
-use crate::compact::input::Lane;
+use crate::compact::input::CompactionInput;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Column, FieldType, Rows};
@@ -24,21 +24,21 @@ impl SmallRows {
     /// the series in `writer`.
     pub fn gather<D: Disk>(
         &mut self,
-        lanes: &[&Lane<D>],
+        inputs: &[&CompactionInput<D>],
         cached: Option<&Rows>,
         writer: &mut TsmWriter<D>,
     ) -> Result<bool> {
         let mut end = None;
-        for lane in lanes {
-            let Some(blocks) = lane.next().map(|series| &series.blocks) else { return Ok(false) };
+        for input in inputs {
+            let Some(blocks) = input.peek().map(|series| &series.blocks) else { return Ok(false) };
             let (1, Some((block, _))) = (blocks.len(), blocks.front()) else { return Ok(false) };
             let Some(plain) = block.plain() else { return Ok(false) };
             let fields = plain.columns.iter().map(|column| {
-                let field = lane.schema.field(column.field)?;
+                let field = input.schema.field(column.field)?;
                 (field.field_type == column.field_type).then_some((field.name.as_slice(), field.field_type))
             });
             let is_later = end.is_none_or(|end| block.min_time > end);
-            if !is_later || !self.has_fields(fields, writer, end.is_none()) {
+            if !is_later || !self.match_fields(fields, writer, end.is_none()) {
                 return Ok(false);
             }
             end = Some(block.max_time);
@@ -48,19 +48,19 @@ impl SmallRows {
                 column.present.is_none().then_some((field.name.as_slice(), field.field_type))
             });
             let is_later = end.is_none_or(|end| rows.times.first().is_some_and(|first| *first > end));
-            if !is_later || !self.has_fields(fields, writer, end.is_none()) {
+            if !is_later || !self.match_fields(fields, writer, end.is_none()) {
                 return Ok(false);
             }
         }
         self.times.clear();
         self.columns.iter_mut().for_each(|(_, column)| column.clear());
-        for lane in lanes {
-            let Some((block, _)) = lane.next().and_then(|series| series.blocks.front()) else { continue };
+        for input in inputs {
+            let Some((block, _)) = input.peek().and_then(|series| series.blocks.front()) else { continue };
             let Some(plain) = block.plain() else { continue };
             let columns = self.columns.iter_mut().map(|(_, column)| column);
             plain
                 .append_to(&mut self.times, columns)
-                .map_err(|error| lane.reader.corrupted(block.page_offset(), error.0))?;
+                .map_err(|error| input.reader.corrupted(block.page_offset(), error.0))?;
         }
         if let Some(rows) = cached {
             self.times.extend_from_slice(&rows.times);
@@ -73,13 +73,13 @@ impl SmallRows {
 
     /// Returns whether `fields` match the buffered columns, in order. If `reset` is true, the columns are
     /// changed to match.
-    fn has_fields<'f, D: Disk>(
+    fn match_fields<'f, D: Disk>(
         &mut self,
         fields: impl ExactSizeIterator<Item = Option<(&'f [u8], FieldType)>>,
         writer: &mut TsmWriter<D>,
-        or_set: bool,
+        reset: bool,
     ) -> bool {
-        if or_set {
+        if reset {
             self.columns.truncate(fields.len());
         } else if self.columns.len() != fields.len() {
             return false;
@@ -89,8 +89,8 @@ impl SmallRows {
             let wanted = writer.field(name, field_type);
             match self.columns.get_mut(at) {
                 Some((field, _)) if *field == wanted => {}
-                Some(column) if or_set => *column = (wanted, Column::empty(field_type)),
-                None if or_set => self.columns.push((wanted, Column::empty(field_type))),
+                Some(column) if reset => *column = (wanted, Column::empty(field_type)),
+                None if reset => self.columns.push((wanted, Column::empty(field_type))),
                 _ => return false,
             }
         }

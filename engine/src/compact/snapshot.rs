@@ -6,18 +6,18 @@ use std::rc::Rc;
 
 use smallvec::SmallVec;
 
-use crate::cache::{Cache, Part, ReusedRows, Walk};
+use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
 use crate::codec::Temperature;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Column, Rows, Version};
 use crate::pool::{Charge, Pool};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
 /// The writer's memory charge is updated once per this many series.
-const SERIES_CHARGED: usize = 1024;
+const CHARGE_INTERVAL_SERIES: usize = 1024;
 
 /// Writes the generation's rows to a file at `path` and adds the output to `block_cache`. The file is durable
 /// on return. Returns `None` if there are no rows.
@@ -29,36 +29,40 @@ pub async fn write_snapshot<D: Disk>(
     path: &str,
     index: &RefCell<ActiveIndex>,
     sealed: &Rc<RefCell<Cache>>,
-    blocks: &Rc<BlockCache>,
+    block_cache: &Rc<BlockCache>,
     pool: &Pool,
-    settled: &Range<Version>,
-    pace: &Pace,
+    obsolete_versions: &Range<Version>,
+    pace: &YieldBudget,
 ) -> Result<Option<FileMeta>> {
     let sorted = sorted_positions(index, pace).await;
-    let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?.keep_in(blocks);
-    let versions = sealed.borrow().versions_kept();
-    let is_settled = |(min, max): (Version, Version)| settled.contains(&min) && settled.contains(&max);
-    let part = Part { with_versions: versions.is_some_and(|versions| !is_settled(versions)), ..Part::ALL };
-    let settled = versions.map(|_| settled);
-    let (mut rows, mut charge) = (ReusedRows::default(), Charge::new(pool));
+    let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?.with_cache(block_cache);
+    let versions = sealed.borrow().tracked_versions();
+    let is_obsolete =
+        |(min, max): (Version, Version)| obsolete_versions.contains(&min) && obsolete_versions.contains(&max);
+    let part = ReadSelection {
+        with_versions: versions.is_some_and(|versions| !is_obsolete(versions)),
+        ..ReadSelection::ALL
+    };
+    let obsolete_versions = versions.map(|_| obsolete_versions);
+    let (mut rows, mut charge) = (RowBuffer::default(), Charge::new(pool));
     for (at, &position) in sorted.iter().enumerate() {
-        if at % SERIES_CHARGED == 0 {
+        if at % CHARGE_INTERVAL_SERIES == 0 {
             charge.set(writer.memory_bytes() as u64);
         }
-        look_ahead(&index.borrow(), &sealed.borrow(), &sorted[at..]);
+        prefetch_series(&index.borrow(), &sealed.borrow(), &sorted[at..]);
         let walk = sealed.borrow().begin_reading(&index.borrow(), position, part, &mut rows);
         let Some(mut walk) = walk else {
-            pace.spent(8).await;
+            pace.consume(8).await;
             continue;
         };
         writer.begin_series(index.borrow().key(position))?;
         loop {
-            read_piece(index, sealed, &mut walk, part, &mut rows, pace).await;
+            read_chunk(index, sealed, &mut walk, part, &mut rows, pace).await;
             let is_last = walk.is_at_end();
-            if !is_last || rows.has_piece() {
+            if !is_last || rows.has_part() {
                 charge.set(writer.memory_bytes() as u64 + rows.bytes());
             }
-            if let Err(error) = write_read(&mut writer, &mut rows, is_last, settled).await {
+            if let Err(error) = write_chunks(&mut writer, &mut rows, is_last, obsolete_versions).await {
                 writer.abandon().await?;
                 return Err(error);
             }
@@ -73,58 +77,58 @@ pub async fn write_snapshot<D: Disk>(
 
 /// Writes the complete chunks in `rows` and, if `is_last` is set, the remaining rows too. Strips the versions
 /// in `obsolete_versions`, if given.
-async fn write_read<D: Disk>(
+async fn write_chunks<D: Disk>(
     writer: &mut TsmWriter<D>,
-    rows: &mut ReusedRows,
+    rows: &mut RowBuffer,
     is_last: bool,
-    settled: Option<&Range<Version>>,
+    obsolete_versions: Option<&Range<Version>>,
 ) -> Result<()> {
-    while let Some(mut piece) = rows.take_piece() {
-        if let Some(settled) = settled {
-            piece.forget_versions(settled);
+    while let Some(mut chunk) = rows.take_part() {
+        if let Some(obsolete_versions) = obsolete_versions {
+            chunk.strip_versions(obsolete_versions);
         }
-        write_rows(writer, &piece).await?;
+        write_rows(writer, &chunk).await?;
     }
     if !is_last {
         return Ok(());
     }
-    if let Some(settled) = settled {
-        rows.forget_versions(settled);
+    if let Some(obsolete_versions) = obsolete_versions {
+        rows.strip_versions(obsolete_versions);
     }
     write_rows(writer, rows).await
 }
 
 /// The prefetch distance, in series.
-const AHEAD: usize = 8;
+const PREFETCH_DISTANCE: usize = 8;
 
 /// Prefetches upcoming series into the CPU cache, because key order is unrelated to memory order. `sorted`
 /// starts with the series that is read next.
-pub(super) fn look_ahead(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesPosition]) {
-    if let Some(&position) = sorted.get(2 * AHEAD) {
+pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesPosition]) {
+    if let Some(&position) = sorted.get(2 * PREFETCH_DISTANCE) {
         index.prefetch_entry(position);
         sealed.prefetch_list(position);
     }
-    if let Some(&position) = sorted.get(AHEAD) {
+    if let Some(&position) = sorted.get(PREFETCH_DISTANCE) {
         index.prefetch_key(position);
         sealed.prefetch_rows(position);
     }
 }
 
 /// Reads until a chunk is complete or the series ends, yielding periodically.
-pub(crate) async fn read_piece(
+pub(crate) async fn read_chunk(
     index: &RefCell<ActiveIndex>,
     cache: &RefCell<Cache>,
-    walk: &mut Walk,
-    part: Part<'_>,
-    rows: &mut ReusedRows,
-    pace: &Pace,
+    walk: &mut RowCursor,
+    part: ReadSelection<'_>,
+    rows: &mut RowBuffer,
+    pace: &YieldBudget,
 ) {
     loop {
-        pace.spent(100 + walk.take_spent_ns()).await;
-        if walk.is_at_end() || rows.has_piece() {
+        pace.consume(100 + walk.take_spent_ns()).await;
+        if walk.is_at_end() || rows.has_part() {
             return;
         }
-        cache.borrow().read_on(&index.borrow(), walk, part, rows);
+        cache.borrow().read_step(&index.borrow(), walk, part, rows);
     }
 }
 
@@ -142,6 +146,6 @@ pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) 
 }
 
 /// Estimates the cost of decoding or merging `rows` in yield budget units, at about 10 ns per value.
-pub(super) fn work_of(rows: &Rows) -> u64 {
+pub(super) fn estimate_work(rows: &Rows) -> u64 {
     256 + 10 * (rows.len() as u64) * (rows.columns.len() as u64 + 1)
 }

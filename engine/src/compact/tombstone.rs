@@ -48,7 +48,7 @@ impl From<TimeRange> for Mask {
 impl Mask {
     /// Specializes the mask for a file. Drops the version condition in the common case that the file has no
     /// rows newer than the delete.
-    pub fn in_file(self, meta: &FileMeta) -> Self {
+    pub fn for_file(self, meta: &FileMeta) -> Self {
         let is_newer = |before: &Version| meta.has_versions && meta.version_max >= *before;
         Self { before: self.before.filter(is_newer), ..self }
     }
@@ -143,8 +143,8 @@ impl Tombstone {
     }
 
     /// Returns a copy that no longer masks the `removed` files, or `None` if no files would remain.
-    pub fn without_files(&self, gone: &[u64]) -> Result<Option<Self>> {
-        let files: Vec<u64> = self.files.iter().copied().filter(|file| !gone.contains(file)).collect();
+    pub fn without_files(&self, removed: &[u64]) -> Result<Option<Self>> {
+        let files: Vec<u64> = self.files.iter().copied().filter(|file| !removed.contains(file)).collect();
         if files.is_empty() {
             return Ok(None);
         }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predicate_reads_back_and_cut_or_changed_bytes_never_panic() {
+    fn predicate_round_trips_and_bad_bytes_never_panic() {
         let mut bytes = Vec::new();
         predicate().put(&mut bytes);
         assert_eq!(predicate_from_bytes(&bytes).expect("valid"), predicate());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_masks_its_series_in_its_files() {
+    fn tombstone_masks_only_matching_series_and_files() {
         let tombstones = [Rc::new(Tombstone::new(predicate(), vec![3, 7]).expect("compiles"))];
         let hit = SeriesKey::build(b"c pu", &[(b"host", b"zz")]).0;
         let other = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;

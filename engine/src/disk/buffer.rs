@@ -21,7 +21,7 @@ impl AlignedBuffer {
     }
 
     /// Creates an empty buffer that can hold `bytes` without reallocating.
-    pub fn with_room(bytes: usize) -> Self {
+    pub fn with_capacity(bytes: usize) -> Self {
         let mut buffer = Self::new();
         buffer.grow_to(bytes);
         buffer
@@ -35,7 +35,7 @@ impl AlignedBuffer {
         self.len == 0
     }
 
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         self.memory.as_ref().map_or(0, DmaBuffer::len)
     }
 
@@ -87,9 +87,9 @@ impl AlignedBuffer {
     }
 
     fn grow_to(&mut self, bytes: usize) {
-        if bytes > self.room() {
-            let room = bytes.max(2 * self.room()).next_multiple_of(BLOCK_BYTES);
-            let mut memory = allocate_dma_buffer_global(room);
+        if bytes > self.capacity() {
+            let capacity = bytes.max(2 * self.capacity()).next_multiple_of(BLOCK_BYTES);
+            let mut memory = allocate_dma_buffer_global(capacity);
             // SAFETY: the new allocation is larger than `len` and is not aliased.
             unsafe { memory.as_mut_ptr().copy_from_nonoverlapping(self.as_slice().as_ptr(), self.len) };
             self.memory = Some(memory);
@@ -98,14 +98,14 @@ impl AlignedBuffer {
 
     /// Converts the buffer into memory that a write can share, trimmed to its length. Returns `None` if it is
     /// empty.
-    pub(super) fn share(self) -> Option<Rc<DmaBuffer>> {
+    pub(super) fn into_shared(self) -> Option<Rc<DmaBuffer>> {
         let mut memory = self.memory.filter(|_| self.len > 0)?;
         memory.trim_to_size(self.len);
         Some(Rc::new(memory))
     }
 
     /// Reclaims fully initialized shared memory. Returns an empty buffer if a canceled write still holds it.
-    pub(super) fn take_back(shared: Rc<DmaBuffer>) -> Self {
+    pub(super) fn from_shared(shared: Rc<DmaBuffer>) -> Self {
         let memory = Rc::into_inner(shared);
         Self { len: memory.as_ref().map_or(0, DmaBuffer::len), memory }
     }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_stay_what_they_are_while_it_grows_and_is_cut() {
+    fn contents_survive_growth_and_truncation() {
         let mut buffer = AlignedBuffer::new();
         let mut want = Vec::new();
         assert!(buffer.is_empty() && buffer.as_slice().is_empty() && buffer.as_mut_slice().is_empty());
@@ -144,16 +144,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_shared_comes_back_as_long_as_it_was() {
-        let mut buffer = AlignedBuffer::with_room(10 * BLOCK_BYTES);
+    fn shared_buffer_is_reclaimed_with_its_length() {
+        let mut buffer = AlignedBuffer::with_capacity(10 * BLOCK_BYTES);
         buffer.extend_from_slice(b"some bytes");
         buffer.pad();
-        let shared = buffer.share().expect("buffer is not empty");
+        let shared = buffer.into_shared().expect("buffer is not empty");
         assert_eq!(shared.len(), BLOCK_BYTES);
         let held = Rc::clone(&shared);
-        assert!(AlignedBuffer::take_back(shared).is_empty(), "a write still holds the memory");
-        let buffer = AlignedBuffer::take_back(held);
+        assert!(AlignedBuffer::from_shared(shared).is_empty(), "a write still holds the memory");
+        let buffer = AlignedBuffer::from_shared(held);
         assert_eq!((buffer.len(), &buffer.as_slice()[..10]), (BLOCK_BYTES, &b"some bytes"[..]));
-        assert!(AlignedBuffer::new().share().is_none());
+        assert!(AlignedBuffer::new().into_shared().is_none());
     }
 }

@@ -19,7 +19,7 @@ pub mod uring;
 use crate::error::Result;
 
 pub use buffer::AlignedBuffer;
-pub use removal::{Removed, ignore_failed_removal, remove_own_files};
+pub use removal::{RemovalOutcome, ignore_failed_removal, remove_own_files};
 
 /// Alignment of buffers, offsets and lengths of writes.
 pub const BLOCK_BYTES: usize = 4096;

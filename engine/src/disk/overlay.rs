@@ -7,43 +7,43 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::DirEntry;
-use super::uring::{absent_is_fine, list_folder};
+use super::uring::{ignore_not_found, list_dir};
 
 /// All paths are relative to the root.
-pub(super) struct Aside {
+pub(super) struct OverlayDisk {
     /// The base directory, which is never modified.
     root: PathBuf,
     changes: PathBuf,
     /// Removed or renamed paths, which must be hidden in the base directory.
-    gone: RefCell<HashSet<PathBuf>>,
+    hidden: RefCell<HashSet<PathBuf>>,
 }
 
-impl Aside {
+impl OverlayDisk {
     pub fn new(root: &Path, changes: PathBuf) -> Self {
-        Self { root: root.to_owned(), changes, gone: RefCell::default() }
+        Self { root: root.to_owned(), changes, hidden: RefCell::default() }
     }
 
     /// Returns the directory that holds the changes.
-    pub fn folder(&self) -> &Path {
+    pub fn changes_dir(&self) -> &Path {
         &self.changes
     }
 
     /// Returns the real location of `path`.
-    pub fn find(&self, path: &Path) -> PathBuf {
+    pub fn resolve(&self, path: &Path) -> PathBuf {
         let changed = self.changes.join(path);
-        if self.is_gone(path) || changed.exists() { changed } else { self.root.join(path) }
+        if self.is_hidden(path) || changed.exists() { changed } else { self.root.join(path) }
     }
 
-    fn is_gone(&self, path: &Path) -> bool {
-        let gone = self.gone.borrow();
-        !gone.is_empty() && path.ancestors().any(|path| gone.contains(path))
+    fn is_hidden(&self, path: &Path) -> bool {
+        let hidden = self.hidden.borrow();
+        !hidden.is_empty() && path.ancestors().any(|path| hidden.contains(path))
     }
 
     /// Copies the file into the overlay if necessary, and returns its writable location.
-    pub fn bring(&self, path: &Path) -> io::Result<PathBuf> {
-        let (from, to) = (self.find(path), self.changes.join(path));
-        if let Some(folder) = to.parent() {
-            fs::create_dir_all(folder)?;
+    pub fn copy_up(&self, path: &Path) -> io::Result<PathBuf> {
+        let (from, to) = (self.resolve(path), self.changes.join(path));
+        if let Some(dir) = to.parent() {
+            fs::create_dir_all(dir)?;
         }
         if from != to && from.is_file() {
             fs::copy(&from, &to)?;
@@ -52,37 +52,38 @@ impl Aside {
     }
 
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let brought = self.bring(from)?;
+        let copied = self.copy_up(from)?;
         let to = self.changes.join(to);
-        if let Some(folder) = to.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = to.parent() {
+            fs::create_dir_all(dir)?;
         }
-        fs::rename(brought, to)?;
-        self.gone.borrow_mut().insert(from.to_owned());
+        fs::rename(copied, to)?;
+        self.hidden.borrow_mut().insert(from.to_owned());
         Ok(())
     }
 
     pub fn remove(&self, path: &Path) -> io::Result<()> {
         let changed = self.changes.join(path);
-        absent_is_fine(if changed.is_dir() {
+        ignore_not_found(if changed.is_dir() {
             fs::remove_dir_all(changed)
         } else {
             fs::remove_file(changed)
         })?;
-        self.gone.borrow_mut().insert(path.to_owned());
+        self.hidden.borrow_mut().insert(path.to_owned());
         Ok(())
     }
 
-    pub fn create_folder(&self, path: &Path) -> io::Result<()> {
+    pub fn create_dir(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(self.changes.join(path))
     }
 
     pub fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        let mut entries = list_folder(&self.changes.join(path))?;
+        let mut entries = list_dir(&self.changes.join(path))?;
         let changed: HashSet<String> = entries.iter().map(|entry| entry.name.clone()).collect();
-        let kept = list_folder(&self.root.join(path))?.into_iter();
+        let base_entries = list_dir(&self.root.join(path))?.into_iter();
         entries.extend(
-            kept.filter(|entry| !changed.contains(&entry.name) && !self.is_gone(&path.join(&entry.name))),
+            base_entries
+                .filter(|entry| !changed.contains(&entry.name) && !self.is_hidden(&path.join(&entry.name))),
         );
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
@@ -93,11 +94,11 @@ impl Aside {
 mod tests {
     use futures_lite::future::block_on;
 
-    use crate::disk::blocking::PlainDisk;
+    use crate::disk::blocking::BlockingDisk;
     use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
     #[test]
-    fn a_folder_is_changed_to_the_eye_and_stays_as_it_was() {
+    fn overlay_shows_changes_without_modifying_the_base() {
         let (root, changes) =
             (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
         for (path, text) in [("a/1", "one"), ("a/2", "two"), ("a/3", "three"), ("b/1", "x")] {
@@ -105,7 +106,7 @@ mod tests {
                 .expect("create directory");
             std::fs::write(root.path().join(path), text).expect("written");
         }
-        let disk = PlainDisk::new(root.path()).with_changes_in(changes.path());
+        let disk = BlockingDisk::new(root.path()).with_overlay(changes.path());
         block_on(async {
             let names = async |path| {
                 let entries = disk.list(path).await.expect("listed");
@@ -132,7 +133,10 @@ mod tests {
             assert_eq!(read("a/4").await.as_deref(), Some("two"));
             assert_eq!((read("a/1").await, read("a/2").await, read("b/1").await), (None, None, None));
         });
-        let kept = |path| std::fs::read_to_string(root.path().join(path)).expect("base file exists");
-        assert_eq!([kept("a/1"), kept("a/2"), kept("a/3"), kept("b/1")], ["one", "two", "three", "x"]);
+        let read_base = |path| std::fs::read_to_string(root.path().join(path)).expect("base file exists");
+        assert_eq!(
+            [read_base("a/1"), read_base("a/2"), read_base("a/3"), read_base("b/1")],
+            ["one", "two", "three", "x"]
+        );
     }
 }

@@ -5,10 +5,10 @@ use crate::error::{Error, Result};
 
 /// The outcome of removing a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Removed {
-    Entirely,
+pub enum RemovalOutcome {
+    Removed,
     /// The directory remains because it contains entries that the engine did not create.
-    ExceptForeignFiles,
+    ForeignFilesRemain,
 }
 
 /// Removes the files in `directory` whose names match `is_own`, and then the directory if it is empty.
@@ -19,7 +19,7 @@ pub async fn remove_own_files<D: Disk>(
     disk: &D,
     directory: &str,
     is_own: fn(&str) -> bool,
-) -> Result<Removed> {
+) -> Result<RemovalOutcome> {
     let mut has_foreign = false;
     for entry in disk.list(directory).await? {
         if !entry.is_dir && is_own(&entry.name) {
@@ -29,12 +29,12 @@ pub async fn remove_own_files<D: Disk>(
         }
     }
     if has_foreign {
-        return Ok(Removed::ExceptForeignFiles);
+        return Ok(RemovalOutcome::ForeignFilesRemain);
     }
     match disk.remove_dir(directory).await {
-        Ok(()) => Ok(Removed::Entirely),
+        Ok(()) => Ok(RemovalOutcome::Removed),
         // An operator replaced the directory with a symbolic link.
-        Err(Error::Io { errno: libc::ENOTDIR, .. }) => Ok(Removed::ExceptForeignFiles),
+        Err(Error::Io { errno: libc::ENOTDIR, .. }) => Ok(RemovalOutcome::ForeignFilesRemain),
         Err(error) => Err(error),
     }
 }

@@ -35,17 +35,17 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The capacity of the cache of directories with polling disabled. It fills only after many shards have been
 /// created and dropped, and is then cleared.
-const SETTLED_MAX: usize = 16 * 1024;
+const UNPOLLED_DIRS_MAX: usize = 16 * 1024;
 
 /// The most memory that a read allocates up front, because the file may be shorter than the caller expects.
-const ALLOCATED_AT_ONCE_MAX: usize = 16 * 1024 * 1024;
+const READ_PREALLOCATION_MAX: usize = 16 * 1024 * 1024;
 
 /// How long opening a file for writing waits for a previous writer's lock, and how often it retries.
-const FORMER_WRITES_MAX: Duration = Duration::from_secs(30);
-const FORMER_WRITES_RETRY: Duration = Duration::from_millis(1);
+const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const WRITE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
-    static WRITES: Cell<usize> = const { Cell::new(0) };
+    static WRITES_IN_FLIGHT: Cell<usize> = const { Cell::new(0) };
     static IS_STOPPING: Cell<bool> = const { Cell::new(false) };
     /// The target of `/proc/self`, once this thread has resolved it.
     static PROC_DIRECTORY: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
@@ -62,7 +62,7 @@ pub async fn finish_blocking_calls() {
 
 /// Never returns once [`finish_blocking_calls`] has been called. Await this before each use of the blocking
 /// thread.
-async fn unless_stopping() {
+async fn park_if_stopping() {
     if IS_STOPPING.get() {
         std::future::pending().await
     }
@@ -71,22 +71,22 @@ async fn unless_stopping() {
 /// Returns whether this thread has writes or syncs in flight. Kernel threads may need this CPU to complete
 /// them.
 pub fn is_writing() -> bool {
-    WRITES.get() > 0
+    WRITES_IN_FLIGHT.get() > 0
 }
 
 /// Counts a write or sync as in flight until dropped.
-struct Writing;
+struct InFlightWrite;
 
-impl Writing {
+impl InFlightWrite {
     fn begin() -> Self {
-        WRITES.set(WRITES.get() + 1);
+        WRITES_IN_FLIGHT.set(WRITES_IN_FLIGHT.get() + 1);
         Self
     }
 }
 
-impl Drop for Writing {
+impl Drop for InFlightWrite {
     fn drop(&mut self) {
-        WRITES.set(WRITES.get() - 1);
+        WRITES_IN_FLIGHT.set(WRITES_IN_FLIGHT.get() - 1);
     }
 }
 
@@ -94,14 +94,14 @@ impl Drop for Writing {
 #[derive(Clone)]
 pub struct UringDisk {
     root: Rc<Path>,
-    settled: Rc<RefCell<Settled>>,
+    unpolled: Rc<RefCell<UnpolledCache>>,
 }
 
 /// The device numbers and directories for which the polled ring is known to be disabled.
 #[derive(Default)]
-struct Settled {
+struct UnpolledCache {
     devices: BTreeSet<u64>,
-    folders: HashSet<PathBuf>,
+    dirs: HashSet<PathBuf>,
 }
 
 /// An open file of a [`UringDisk`].
@@ -125,14 +125,14 @@ impl Handle {
 }
 
 /// The data for one write.
-enum Bytes<'a> {
+enum WriteSource<'a> {
     /// Written in place.
     Shared(Rc<DmaBuffer>),
     /// Copied before it is written.
     Borrowed(&'a [u8]),
 }
 
-impl Bytes<'_> {
+impl WriteSource<'_> {
     fn as_slice(&self) -> &[u8] {
         match self {
             Self::Shared(memory) => memory.as_bytes(),
@@ -145,7 +145,7 @@ impl UringDisk {
     /// Creates a disk rooted at an existing directory.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root: PathBuf = root.into();
-        Self { root: root.into(), settled: Rc::default() }
+        Self { root: root.into(), unpolled: Rc::default() }
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -161,53 +161,52 @@ impl UringDisk {
     /// empty file for success, after which every read fails on a device that cannot be polled. Where polling
     /// does work, the core spins while an operation is in flight. To prevent both, this first opens an
     /// unnamed, write-only file, which glommio cannot read.
-    async fn settle_polling(&self, folder: &Path) -> Result<()> {
-        if self.settled.borrow().folders.contains(folder) {
+    async fn disable_polling(&self, dir: &Path) -> Result<()> {
+        if self.unpolled.borrow().dirs.contains(dir) {
             return Ok(());
         }
-        let device = self.names("open", folder, |folder| Ok(std::fs::metadata(folder)?.dev())).await?;
-        if !self.settled.borrow().devices.contains(&device) {
-            self.settle_device(folder).await?;
+        let device = self.run_blocking("open", dir, |dir| Ok(std::fs::metadata(dir)?.dev())).await?;
+        if !self.unpolled.borrow().devices.contains(&device) {
+            self.disable_device_polling(dir).await?;
         }
-        let mut settled = self.settled.borrow_mut();
-        if settled.folders.len() == SETTLED_MAX {
-            settled.folders.clear();
+        let mut unpolled = self.unpolled.borrow_mut();
+        if unpolled.dirs.len() == UNPOLLED_DIRS_MAX {
+            unpolled.dirs.clear();
         }
-        settled.devices.insert(device);
-        settled.folders.insert(folder.to_path_buf());
+        unpolled.devices.insert(device);
+        unpolled.dirs.insert(dir.to_path_buf());
         Ok(())
     }
 
-    async fn settle_device(&self, folder: &Path) -> Result<()> {
-        let directory =
-            BufferedFile::open(folder).await.map_err(|error| glommio_error("open", folder, &error))?;
-        let nameless =
+    async fn disable_device_polling(&self, dir: &Path) -> Result<()> {
+        let directory = BufferedFile::open(dir).await.map_err(|error| glommio_error("open", dir, &error))?;
+        let unnamed_file =
             OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory).await).await;
-        directory.close().await.map_err(|error| glommio_error("close", folder, &error))?;
-        if let Ok(file) = nameless {
-            return file.close().await.map_err(|error| glommio_error("close", folder, &error));
+        directory.close().await.map_err(|error| glommio_error("close", dir, &error))?;
+        if let Ok(file) = unnamed_file {
+            return file.close().await.map_err(|error| glommio_error("close", dir, &error));
         }
         // The file system does not support O_TMPFILE or O_DIRECT.
-        let path = folder.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
+        let path = dir.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
         if let Ok(handle) = open_file(OpenOptions::new().write(true).create(true), &path).await {
             UringFile { handle, path: path.clone() }.close().await?;
             // A leftover empty file is harmless, so do not fail the open.
-            let _ = self.names("remove", &path, |path| std::fs::remove_file(path)).await;
+            let _ = self.run_blocking("remove", &path, |path| std::fs::remove_file(path)).await;
         }
         Ok(())
     }
 
     /// Runs file system calls on the blocking thread, so that they cannot stall the core.
-    async fn names<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         operation: &'static str,
         path: &Path,
         calls: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        unless_stopping().await;
+        park_if_stopping().await;
         let owned = path.to_path_buf();
-        let answer = glommio::executor().spawn_blocking(move || calls(&owned)).await;
-        match answer {
+        let result = glommio::executor().spawn_blocking(move || calls(&owned)).await;
+        match result {
             Ok(value) => Ok(value),
             Err(error) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
@@ -222,7 +221,7 @@ impl Disk for UringDisk {
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<UringFile> {
         let path = self.path(path);
-        self.settle_polling(path.parent().unwrap_or(&self.root)).await?;
+        self.disable_polling(path.parent().unwrap_or(&self.root)).await?;
         let mut options = OpenOptions::new();
         options.read(true);
         if mode != OpenMode::Read {
@@ -233,68 +232,68 @@ impl Disk for UringDisk {
         }
         let handle = open_file(&options, &path).await?;
         if mode != OpenMode::Read {
-            wait_for_former_writes(&handle, &path).await?;
+            acquire_write_lock(&handle, &path).await?;
         }
         Ok(UringFile { handle, path })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let to = self.path(to);
-        self.names("rename", &self.path(from), move |from| std::fs::rename(from, &to)).await
+        self.run_blocking("rename", &self.path(from), move |from| std::fs::rename(from, &to)).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
-        let calls = |path: &Path| absent_is_fine(std::fs::remove_file(path));
-        self.names("remove", &self.path(path), calls).await
+        let calls = |path: &Path| ignore_not_found(std::fs::remove_file(path));
+        self.run_blocking("remove", &self.path(path), calls).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        let calls = |path: &Path| absent_is_fine(std::fs::remove_dir(path));
-        self.names("remove directory", &self.path(path), calls).await
+        let calls = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
+        self.run_blocking("remove directory", &self.path(path), calls).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let root = self.root.to_path_buf();
-        self.names("create directory", &self.path(path), move |path| create_and_sync_folders(path, &root))
+        self.run_blocking("create directory", &self.path(path), move |path| create_and_sync_dirs(path, &root))
             .await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        self.names("sync directory", &self.path(path), sync_folder).await
+        self.run_blocking("sync directory", &self.path(path), sync_dir).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        self.names("list", &self.path(path), list_folder).await
+        self.run_blocking("list", &self.path(path), list_dir).await
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.names("free bytes", &self.root, free_bytes).await
+        self.run_blocking("free bytes", &self.root, free_bytes).await
     }
 }
 
 impl UringFile {
     /// Reads whole blocks. Returns fewer bytes only at the end of the file or on a short read.
     async fn read_blocks(&self, offset: u64, length: usize) -> Result<glommio::io::ReadResult> {
-        let answer = match &self.handle {
+        let result = match &self.handle {
             Handle::Direct(file) => file.read_at_aligned(offset, length).await,
             Handle::Buffered(file) => file.read_at(offset, length).await,
         };
-        answer.map_err(|error| self.error("read", &error))
+        result.map_err(|error| self.error("read", &error))
     }
 
     /// Issues one write of whole blocks, and returns the number of bytes written.
-    async fn write_part(&self, offset: u64, bytes: Bytes<'_>) -> Result<usize> {
-        let _writing = Writing::begin();
-        let answer = match (&self.handle, bytes) {
-            (Handle::Direct(file), Bytes::Shared(memory)) => file.write_rc_at(memory, offset).await,
-            (Handle::Direct(file), Bytes::Borrowed(bytes)) => {
+    async fn write_part(&self, offset: u64, bytes: WriteSource<'_>) -> Result<usize> {
+        let _writing = InFlightWrite::begin();
+        let result = match (&self.handle, bytes) {
+            (Handle::Direct(file), WriteSource::Shared(memory)) => file.write_rc_at(memory, offset).await,
+            (Handle::Direct(file), WriteSource::Borrowed(bytes)) => {
                 let mut buffer = file.alloc_dma_buffer(bytes.len());
                 buffer.as_bytes_mut().copy_from_slice(bytes);
                 file.write_at(buffer, offset).await
             }
             (Handle::Buffered(file), bytes) => file.write_at(bytes.as_slice().to_vec(), offset).await,
         };
-        answer.map_err(|error| self.error("write", &error))
+        result.map_err(|error| self.error("write", &error))
     }
 
     fn error(&self, operation: &'static str, error: &GlommioError<()>) -> Error {
@@ -304,7 +303,7 @@ impl UringFile {
 
 impl DiskFile for UringFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(length.min(ALLOCATED_AT_ONCE_MAX));
+        let mut bytes = Vec::with_capacity(length.min(READ_PREALLOCATION_MAX));
         while bytes.len() < length {
             let from = offset + bytes.len() as u64;
             let aligned = from & !(BLOCK_BYTES as u64 - 1);
@@ -325,33 +324,33 @@ impl DiskFile for UringFile {
             offset.is_multiple_of(block) && buffer.len().is_multiple_of(BLOCK_BYTES),
             "BUG: unaligned write"
         );
-        let Some(memory) = buffer.share() else { return Ok(AlignedBuffer::new()) };
+        let Some(memory) = buffer.into_shared() else { return Ok(AlignedBuffer::new()) };
         let mut written = 0;
         while written < memory.len() {
             let rest = match written {
-                0 => Bytes::Shared(memory.clone()),
+                0 => WriteSource::Shared(memory.clone()),
                 // After a short write.
-                _ => Bytes::Borrowed(&memory.as_bytes()[written..]),
+                _ => WriteSource::Borrowed(&memory.as_bytes()[written..]),
             };
             let count = self.write_part(offset + written as u64, rest).await?;
             // Round a short write down to a block so that the rest stays aligned. Zero progress would loop
             // forever.
-            let whole = count - count % BLOCK_BYTES;
-            if whole == 0 {
+            let aligned_count = count - count % BLOCK_BYTES;
+            if aligned_count == 0 {
                 return Err(disk_error("write", &self.path, libc::EIO));
             }
-            written += whole;
+            written += aligned_count;
         }
-        Ok(AlignedBuffer::take_back(memory))
+        Ok(AlignedBuffer::from_shared(memory))
     }
 
     async fn sync(&self) -> Result<()> {
-        let _writing = Writing::begin();
-        let answer = match &self.handle {
+        let _writing = InFlightWrite::begin();
+        let result = match &self.handle {
             Handle::Direct(file) => file.fdatasync().await,
             Handle::Buffered(file) => file.fdatasync().await,
         };
-        answer.map_err(|error| self.error("sync", &error))
+        result.map_err(|error| self.error("sync", &error))
     }
 
     async fn length(&self) -> Result<u64> {
@@ -364,21 +363,21 @@ impl DiskFile for UringFile {
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        unless_stopping().await;
-        let answer = match &self.handle {
+        park_if_stopping().await;
+        let result = match &self.handle {
             Handle::Direct(file) => file.truncate(length).await,
             Handle::Buffered(file) => file.truncate(length).await,
         };
-        answer.map_err(|error| self.error("truncate", &error))
+        result.map_err(|error| self.error("truncate", &error))
     }
 
     async fn close(self) -> Result<()> {
         let Self { handle, path } = self;
-        let answer = match handle {
+        let result = match handle {
             Handle::Direct(file) => file.close().await,
             Handle::Buffered(file) => file.close().await,
         };
-        answer.map_err(|error| glommio_error("close", &path, &error))
+        result.map_err(|error| glommio_error("close", &path, &error))
     }
 }
 
@@ -409,7 +408,7 @@ async fn proc_directory() -> PathBuf {
     if let Some(directory) = PROC_DIRECTORY.with_borrow(Clone::clone) {
         return directory;
     }
-    unless_stopping().await;
+    park_if_stopping().await;
     let resolve = || std::fs::canonicalize("/proc/self").unwrap_or_else(|_| "/proc/self".into());
     let directory = glommio::executor().spawn_blocking(resolve).await;
     PROC_DIRECTORY.set(Some(directory.clone()));
@@ -421,16 +420,16 @@ async fn proc_directory() -> PathBuf {
 /// A killed process's writes can complete after it exits. After a quick restart, they could overwrite newer
 /// data. The lock prevents this because it belongs to the open file description, which an in-flight write
 /// keeps alive.
-async fn wait_for_former_writes(handle: &Handle, path: &Path) -> Result<()> {
+async fn acquire_write_lock(handle: &Handle, path: &Path) -> Result<()> {
     let descriptor = handle.descriptor();
-    let begun = Instant::now();
+    let started = Instant::now();
     // SAFETY: the descriptor is open as long as the handle.
     while unsafe { libc::flock(descriptor, libc::LOCK_EX | libc::LOCK_NB) } != 0 {
         let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::WouldBlock || begun.elapsed() > FORMER_WRITES_MAX {
+        if error.kind() != io::ErrorKind::WouldBlock || started.elapsed() > WRITE_LOCK_TIMEOUT {
             return Err(disk_error("lock", path, error.raw_os_error().unwrap_or(libc::EIO)));
         }
-        glommio::timer::sleep(FORMER_WRITES_RETRY).await;
+        glommio::timer::sleep(WRITE_LOCK_RETRY_INTERVAL).await;
     }
     Ok(())
 }
@@ -452,30 +451,30 @@ pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Er
     }
 }
 
-pub(super) fn absent_is_fine(answer: io::Result<()>) -> io::Result<()> {
-    match answer {
+pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        answer => answer,
+        result => result,
     }
 }
 
 /// Makes a directory's entries durable.
-pub fn sync_folder(path: &Path) -> io::Result<()> {
+pub fn sync_dir(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
 /// Creates the missing directories below `root` from the top down, syncing each entry before creating the
 /// next.
-fn create_and_sync_folders(path: &Path, root: &Path) -> io::Result<()> {
+fn create_and_sync_dirs(path: &Path, root: &Path) -> io::Result<()> {
     if path == root {
         return Ok(());
     }
     let parent = path.parent().ok_or(io::ErrorKind::NotFound)?;
-    create_and_sync_folders(parent, root)?;
+    create_and_sync_dirs(parent, root)?;
     match std::fs::create_dir(path) {
         // Sync even if the directory exists, because another core may have just created it.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists || !path.is_dir() => Err(error),
-        _ => sync_folder(parent),
+        _ => sync_dir(parent),
     }
 }
 
@@ -491,20 +490,20 @@ pub fn create_root(path: &Path) -> io::Result<()> {
             _ => {}
         }
     }
-    match path.parent().map_or(Ok(()), sync_folder) {
+    match path.parent().map_or(Ok(()), sync_dir) {
         // A more privileged user created the directory, and this user cannot open its parent.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
-pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
+pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
-    let folder = match std::fs::read_dir(path) {
+    let dir = match std::fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
-        folder => folder?,
+        dir => dir?,
     };
-    for entry in folder {
+    for entry in dir {
         let entry = entry?;
         // Skip files that were removed concurrently, and non-UTF-8 names, which the engine never creates.
         let Ok(metadata) = entry.metadata() else { continue };
@@ -513,7 +512,7 @@ pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
         entries.push(DirEntry { name, is_dir, length: if is_dir { 0 } else { metadata.len() } });
     }
     entries.sort_by(|a, b| a.name.cmp(&b.name));
-    absent_is_fine(sync_folder(path))?;
+    ignore_not_found(sync_dir(path))?;
     Ok(entries)
 }
 
@@ -521,12 +520,12 @@ pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
-    let mut answer: libc::statvfs = unsafe { std::mem::zeroed() };
+    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: the path is NUL-terminated, and `stats` outlives the call.
-    if unsafe { libc::statvfs(path.as_ptr(), &mut answer) } != 0 {
+    if unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(answer.f_bavail * answer.f_frsize)
+    Ok(stats.f_bavail * stats.f_frsize)
 }
 
 #[cfg(test)]
@@ -538,9 +537,9 @@ pub(crate) mod tests {
 
     /// Runs a test on a real ring in a new subdirectory of `parent`.
     fn on_disk_in<F: Future<Output = ()>>(parent: &Path, test: impl FnOnce(UringDisk) -> F) {
-        let folder = tempfile::tempdir_in(parent).unwrap();
+        let dir = tempfile::tempdir_in(parent).unwrap();
         let executor = LocalExecutorBuilder::new(Placement::Unbound).make().unwrap();
-        executor.run(test(UringDisk::new(folder.path())));
+        executor.run(test(UringDisk::new(dir.path())));
     }
 
     pub(crate) fn on_disk<F: Future<Output = ()>>(test: impl FnOnce(UringDisk) -> F) {
@@ -577,7 +576,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_write_is_known_to_be_under_way_until_it_is_done_or_given_up() {
+    fn write_is_in_flight_until_completed_or_canceled() {
         on_disk(|disk| async move {
             let file = disk.open("f", OpenMode::WriteDurable).await.unwrap();
             assert!(!is_writing());
@@ -586,23 +585,23 @@ pub(crate) mod tests {
             assert!(is_writing());
             writing.await.unwrap();
             assert!(!is_writing());
-            let mut given_up = Box::pin(file.sync());
-            assert!(futures_lite::future::poll_once(&mut given_up).await.is_none());
+            let mut canceled = Box::pin(file.sync());
+            assert!(futures_lite::future::poll_once(&mut canceled).await.is_none());
             assert!(is_writing());
-            drop(given_up);
+            drop(canceled);
             assert!(!is_writing());
             file.close().await.unwrap();
         });
     }
 
     #[test]
-    fn what_is_written_is_read_back_from_any_offset() {
+    fn written_data_is_readable_at_any_offset() {
         on_disk(|disk| writes_and_reads(disk, OpenMode::WriteDurable));
         on_disk(|disk| writes_and_reads(disk, OpenMode::Write));
     }
 
     #[test]
-    fn a_file_is_direct_where_the_file_system_allows_it() {
+    fn direct_io_is_used_where_supported() {
         use std::os::unix::fs::OpenOptionsExt;
         on_disk(|disk| async move {
             let file = disk.open("f", OpenMode::WriteDurable).await.unwrap();
@@ -614,7 +613,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_file_system_without_direct_io_works_too() {
+    fn file_system_without_direct_io_is_supported() {
         let memory = Path::new("/dev/shm");
         if memory.is_dir() {
             on_disk_in(memory, |disk| writes_and_reads(disk, OpenMode::WriteDurable));
@@ -622,7 +621,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn names_are_created_listed_renamed_and_removed() {
+    fn entries_are_created_listed_renamed_and_removed() {
         on_disk(|disk| async move {
             disk.create_dir_all("a/b/c").await.unwrap();
             disk.create_dir_all("a/b/c").await.unwrap();
@@ -631,12 +630,12 @@ pub(crate) mod tests {
             file.close().await.unwrap();
             disk.rename("a/b/one", "a/b/two").await.unwrap();
             disk.sync_dir("a/b").await.unwrap();
-            let folder = DirEntry { name: "c".into(), is_dir: true, length: 0 };
+            let dir = DirEntry { name: "c".into(), is_dir: true, length: 0 };
             let two = DirEntry { name: "two".into(), is_dir: false, length: 4096 };
-            assert_eq!(disk.list("a/b").await.unwrap(), [folder.clone(), two]);
+            assert_eq!(disk.list("a/b").await.unwrap(), [dir.clone(), two]);
             disk.remove_file("a/b/two").await.unwrap();
             disk.remove_file("a/b/two").await.unwrap();
-            assert_eq!(disk.list("a/b").await.unwrap(), [folder]);
+            assert_eq!(disk.list("a/b").await.unwrap(), [dir]);
             assert!(disk.remove_dir("a").await.is_err_and(|error| error.is_failed_removal()));
             for directory in ["a/b/c", "a/b", "a", "a"] {
                 disk.remove_dir(directory).await.unwrap();
@@ -647,23 +646,23 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_file_is_opened_for_writing_when_nobody_else_writes_it_any_more() {
+    fn open_for_writing_waits_for_the_previous_writer() {
         on_disk(|disk| async move {
-            let former = disk.open("f", OpenMode::Write).await.unwrap();
+            let previous = disk.open("f", OpenMode::Write).await.unwrap();
             let mut next = std::pin::pin!(disk.open("f", OpenMode::WriteDurable));
             let is_opened = or(async { next.as_mut().await.is_ok() }, async {
-                glommio::timer::sleep(FORMER_WRITES_RETRY * 20).await;
+                glommio::timer::sleep(WRITE_LOCK_RETRY_INTERVAL * 20).await;
                 false
             });
             assert!(!is_opened.await);
             disk.open("f", OpenMode::Read).await.unwrap().close().await.unwrap();
-            former.close().await.unwrap();
+            previous.close().await.unwrap();
             next.await.unwrap();
         });
     }
 
     #[test]
-    fn an_open_that_races_with_a_removal_succeeds_or_finds_no_file() {
+    fn open_racing_with_removal_succeeds_or_returns_enoent() {
         on_disk(|disk| async move {
             for round in 0..200 {
                 std::fs::write(disk.path("f"), b"x").unwrap();
@@ -691,7 +690,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_proc_directory_is_resolved_once_and_on_the_blocking_thread() {
+    fn proc_directory_is_resolved_once_on_the_blocking_thread() {
         on_disk(|disk| async move {
             let path = disk.path("f");
             let mut options = OpenOptions::new();
@@ -724,7 +723,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_named_with_its_error_number() {
+    fn missing_file_error_has_path_and_errno() {
         on_disk(|disk| async move {
             match disk.open("nothing", OpenMode::Read).await {
                 Err(Error::Io { operation, path, errno: libc::ENOENT }) if operation == "open" => {

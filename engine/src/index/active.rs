@@ -16,7 +16,7 @@ use super::slots::Slots;
 use crate::limits::SORT_RUN_MAX;
 use crate::model::{Batch, Field, FieldType, SeriesTable, ShapeRef};
 use crate::prefetch::prefetch;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// Identifies a series within one [`ActiveIndex`].
 pub type SeriesPosition = u32;
@@ -27,15 +27,15 @@ pub type ShapePosition = u32;
 pub const NO_POSITION: SeriesPosition = u32::MAX;
 /// Number of lookups that are prefetched together. Slightly more than the number of cache misses that a CPU
 /// core can have outstanding.
-const LOOKED_UP_TOGETHER: usize = 24;
+const LOOKUP_GROUP_SIZE: usize = 24;
 
 /// A lookup in progress: the key's range in the key buffer, and the first position with a matching hash.
 #[derive(Debug, Clone, Copy, Default)]
-struct Wanted {
+struct PendingLookup {
     hash: u64,
     start: usize,
     end: usize,
-    likely: Option<SeriesPosition>,
+    candidate: Option<SeriesPosition>,
 }
 
 /// Size of a key page. A longer key gets a page of its own.
@@ -59,11 +59,11 @@ pub struct ActiveIndex {
     sorted: Rc<Vec<SeriesPosition>>,
     shapes: Vec<Rc<Shape>>,
     shape_positions: HashMap<Vec<u8>, ShapePosition>,
-    shapes_of: HashMap<Vec<u8>, Vec<ShapePosition>>,
+    shapes_by_measurement: HashMap<Vec<u8>, Vec<ShapePosition>>,
     shape_bytes: u64,
     /// Bitmaps, indexed by position, of the series and shapes that have received rows since the last delete.
-    series_met: Vec<u64>,
-    shapes_met: Vec<u64>,
+    series_seen: Vec<u64>,
+    shapes_seen: Vec<u64>,
 }
 
 /// Sets a bit. Returns true if it was previously clear.
@@ -79,9 +79,9 @@ fn set_bit(words: &mut Vec<u64>, at: u32) -> bool {
 
 /// Returns whether `key` equals `prefix` followed by `suffix`. A `prefix` of `None` never matches.
 #[inline(always)]
-fn is_key(key: &[u8], beginning: Option<&[u8]>, end: &[u8]) -> bool {
-    let parts = beginning.and_then(|beginning| Some((key.split_at_checked(beginning.len())?, beginning)));
-    parts.is_some_and(|((start, rest), beginning)| are_equal(start, beginning) && are_equal(rest, end))
+fn key_equals(key: &[u8], prefix: Option<&[u8]>, suffix: &[u8]) -> bool {
+    let parts = prefix.and_then(|prefix| Some((key.split_at_checked(prefix.len())?, prefix)));
+    parts.is_some_and(|((start, rest), prefix)| are_equal(start, prefix) && are_equal(rest, suffix))
 }
 
 /// Compares two slices, avoiding a `memcmp` call for the typical lengths of key fragments.
@@ -107,7 +107,7 @@ struct Entry {
     hash: u64,
     page: u32,
     /// The key's offset in the page (upper 15 bits) and its length (lower 17 bits).
-    place: u32,
+    location: u32,
 }
 
 const LENGTH_BITS: u32 = 17;
@@ -121,8 +121,8 @@ impl ActiveIndex {
     }
 
     /// Creates an empty index that is expected to grow to `series` series.
-    pub fn expecting(series: usize) -> Self {
-        Self { slots: Slots::expecting(series), ..Self::default() }
+    pub fn with_expected_len(series: usize) -> Self {
+        Self { slots: Slots::with_expected_len(series), ..Self::default() }
     }
 
     /// Creates an index with no series that preserves the shapes and their positions. Used when most of a
@@ -131,7 +131,7 @@ impl ActiveIndex {
         Self {
             shapes: self.shapes.clone(),
             shape_positions: self.shape_positions.clone(),
-            shapes_of: self.shapes_of.clone(),
+            shapes_by_measurement: self.shapes_by_measurement.clone(),
             shape_bytes: self.shape_bytes,
             ..Self::default()
         }
@@ -152,14 +152,14 @@ impl ActiveIndex {
             + self.slots.bytes()
             + self.key_bytes
             + self.shape_bytes
-            + ((self.series_met.capacity() + self.shapes_met.capacity()) * 8) as u64
+            + ((self.series_seen.capacity() + self.shapes_seen.capacity()) * 8) as u64
     }
 
     #[inline]
     pub fn key(&self, position: SeriesPosition) -> &[u8] {
         let entry = self.entries[position as usize];
-        let start = (entry.place >> LENGTH_BITS) as usize;
-        let length = (entry.place & KEY_BYTES_MAX as u32) as usize;
+        let start = (entry.location >> LENGTH_BITS) as usize;
+        let length = (entry.location & KEY_BYTES_MAX as u32) as usize;
         &self.pages[entry.page as usize][start..start + length]
     }
 
@@ -173,13 +173,13 @@ impl ActiveIndex {
     #[inline]
     pub fn prefetch_key(&self, position: SeriesPosition) {
         if let Some(entry) = self.entries.get(position as usize) {
-            self.prefetch_key_of(entry);
+            self.prefetch_entry_key(entry);
         }
     }
 
     #[inline]
-    fn prefetch_key_of(&self, entry: &Entry) {
-        let (page, start) = (&self.pages[entry.page as usize], (entry.place >> LENGTH_BITS) as usize);
+    fn prefetch_entry_key(&self, entry: &Entry) {
+        let (page, start) = (&self.pages[entry.page as usize], (entry.location >> LENGTH_BITS) as usize);
         prefetch(page, start);
         prefetch(page, start + 64);
     }
@@ -191,11 +191,11 @@ impl ActiveIndex {
 
     #[inline]
     pub fn find(&self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
-        self.slots.find(hash, |at| self.is(at, hash, key))
+        self.slots.find(hash, |at| self.entry_matches(at, hash, key))
     }
 
     #[inline]
-    fn is(&self, position: SeriesPosition, hash: u64, key: &[u8]) -> bool {
+    fn entry_matches(&self, position: SeriesPosition, hash: u64, key: &[u8]) -> bool {
         self.entries[position as usize].hash == hash && self.key(position) == key
     }
 
@@ -211,12 +211,12 @@ impl ActiveIndex {
         // Holds the previous key, followed by the keys of the current group.
         let mut keys: Vec<u8> = Vec::new();
         loop {
-            let last = self.take_recurring(&mut table, &mut found).map(|position| self.key(position));
+            let last = self.resolve_consecutive(&mut table, &mut found).map(|position| self.key(position));
             if let Some(last) = last {
                 keys.clear();
                 keys.extend_from_slice(last);
             }
-            if !self.take_group(&mut table, &mut keys, &mut found) {
+            if !self.resolve_group(&mut table, &mut keys, &mut found) {
                 return found;
             }
         }
@@ -225,25 +225,25 @@ impl ActiveIndex {
     /// Consumes series from `table` as long as their positions are consecutive. Returns the last position
     /// consumed, if any.
     #[inline]
-    fn take_recurring(
+    fn resolve_consecutive(
         &self,
         table: &mut SeriesTable<'_>,
         found: &mut Vec<SeriesPosition>,
     ) -> Option<SeriesPosition> {
-        let mut before = found.last().copied().filter(|position| *position != NO_POSITION)?;
-        let mut key_before = self.key(before);
+        let mut previous = found.last().copied().filter(|position| *position != NO_POSITION)?;
+        let mut previous_key = self.key(previous);
         let mut last = None;
-        while let Some(entry) = self.entries.get(before as usize + 1) {
+        while let Some(entry) = self.entries.get(previous as usize + 1) {
             let mut rest = table.clone();
-            let Some((hash, shared, end)) = rest.take() else { break };
-            let key = self.key(before + 1);
-            if entry.hash != hash || !is_key(key, key_before.get(..shared), end) {
+            let Some((hash, shared, suffix)) = rest.next_entry() else { break };
+            let key = self.key(previous + 1);
+            if entry.hash != hash || !key_equals(key, previous_key.get(..shared), suffix) {
                 break;
             }
             *table = rest;
-            (before, key_before) = (before + 1, key);
-            found.push(before);
-            last = Some(before);
+            (previous, previous_key) = (previous + 1, key);
+            found.push(previous);
+            last = Some(previous);
         }
         last
     }
@@ -252,41 +252,41 @@ impl ActiveIndex {
     /// exhausted.
     ///
     /// On entry, `keys` holds the previous key. On return, it holds the last key of the group.
-    fn take_group(
+    fn resolve_group(
         &mut self,
         table: &mut SeriesTable<'_>,
         keys: &mut Vec<u8>,
         found: &mut Vec<SeriesPosition>,
     ) -> bool {
-        let mut group = [Wanted::default(); LOOKED_UP_TOGETHER];
-        let (mut count, mut before) = (0, 0);
-        while count < LOOKED_UP_TOGETHER {
+        let mut group = [PendingLookup::default(); LOOKUP_GROUP_SIZE];
+        let (mut count, mut previous_start) = (0, 0);
+        while count < LOOKUP_GROUP_SIZE {
             let start = keys.len();
-            let Some(hash) = table.next_into(keys, before) else { break };
-            before = start;
+            let Some(hash) = table.next_into(keys, previous_start) else { break };
+            previous_start = start;
             self.slots.prefetch(hash);
-            group[count] = Wanted { hash, start, end: keys.len(), likely: None };
+            group[count] = PendingLookup { hash, start, end: keys.len(), candidate: None };
             count += 1;
         }
         let group = &mut group[..count];
-        for wanted in group.iter_mut() {
-            wanted.likely = self.slots.find(wanted.hash, |_| true);
-            if let Some(likely) = wanted.likely {
-                prefetch(&self.entries, likely as usize);
+        for lookup in group.iter_mut() {
+            lookup.candidate = self.slots.find(lookup.hash, |_| true);
+            if let Some(candidate) = lookup.candidate {
+                prefetch(&self.entries, candidate as usize);
             }
         }
-        for entry in group.iter().filter_map(|wanted| self.entries.get(wanted.likely? as usize)) {
-            self.prefetch_key_of(entry);
+        for entry in group.iter().filter_map(|lookup| self.entries.get(lookup.candidate? as usize)) {
+            self.prefetch_entry_key(entry);
         }
-        for wanted in group.iter() {
-            let key = &keys[wanted.start..wanted.end];
-            let position = match wanted.likely {
-                Some(likely) if self.is(likely, wanted.hash, key) => Some(likely),
-                _ => self.position(wanted.hash, key),
+        for lookup in group.iter() {
+            let key = &keys[lookup.start..lookup.end];
+            let position = match lookup.candidate {
+                Some(candidate) if self.entry_matches(candidate, lookup.hash, key) => Some(candidate),
+                _ => self.position(lookup.hash, key),
             };
             found.push(position.unwrap_or(NO_POSITION));
         }
-        keys.drain(..before);
+        keys.drain(..previous_start);
         !group.is_empty()
     }
 
@@ -305,8 +305,8 @@ impl ActiveIndex {
             return None;
         }
         let position = u32::try_from(self.entries.len()).ok().filter(|at| *at < NO_POSITION - 1)?;
-        let has_room = self.pages.last().is_some_and(|page| page.len() + key.len() <= page.capacity());
-        if !has_room {
+        let fits_in_page = self.pages.last().is_some_and(|page| page.len() + key.len() <= page.capacity());
+        if !fits_in_page {
             // The first pages are smaller, so that small shards use little memory.
             let page = KEY_PAGE_BYTES.min(1024 << self.pages.len().min(5)).max(key.len());
             self.pages.push(Vec::with_capacity(page));
@@ -317,31 +317,31 @@ impl ActiveIndex {
         let start = page.len() as u32;
         page.extend_from_slice(key);
         if self.entries.len() == self.entries.capacity() {
-            self.entries.reserve(self.slots.to_come().max(1));
+            self.entries.reserve(self.slots.expected_remaining().max(1));
         }
         self.entries.push(Entry {
             hash,
             page: page_at as u32,
-            place: start << LENGTH_BITS | key.len() as u32,
+            location: start << LENGTH_BITS | key.len() as u32,
         });
         self.slots.insert(hash, position);
         Some(position)
     }
 
     /// Records that a series has rows. Returns true if it may have had none before.
-    pub fn meet_series(&mut self, position: SeriesPosition) -> bool {
-        set_bit(&mut self.series_met, position)
+    pub fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
+        set_bit(&mut self.series_seen, position)
     }
 
     /// Records that a shape has rows. Returns true if it may have had none before.
-    pub fn meet_shape(&mut self, position: ShapePosition) -> bool {
-        set_bit(&mut self.shapes_met, position)
+    pub fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
+        set_bit(&mut self.shapes_seen, position)
     }
 
     /// Clears all marks, because a delete may have left any series or shape without rows.
-    pub fn forget_met(&mut self) {
-        self.series_met.fill(0);
-        self.shapes_met.fill(0);
+    pub fn clear_seen(&mut self) {
+        self.series_seen.fill(0);
+        self.shapes_seen.fill(0);
     }
 
     pub fn shape(&self, position: ShapePosition) -> &Rc<Shape> {
@@ -366,7 +366,7 @@ impl ActiveIndex {
                 .map(|(field_type, name)| Field { name: name.to_vec(), field_type })
                 .collect(),
         }));
-        self.shapes_of.entry_ref(shape.measurement()).or_default().push(position);
+        self.shapes_by_measurement.entry_ref(shape.measurement()).or_default().push(position);
         self.shape_bytes += 2 * key.len() as u64 + 48 * shape.field_count() as u64 + 128;
         self.shape_positions.insert(key, position);
         position
@@ -376,11 +376,11 @@ impl ActiveIndex {
     pub fn fields_of(
         &self,
         measurement: &[u8],
-        passes: impl Fn(ShapePosition) -> bool,
+        include: impl Fn(ShapePosition) -> bool,
     ) -> Vec<(Vec<u8>, FieldType)> {
-        let shapes = self.shapes_of.get(measurement).into_iter().flatten();
+        let shapes = self.shapes_by_measurement.get(measurement).into_iter().flatten();
         let mut fields: Vec<_> = shapes
-            .filter(|shape| passes(**shape))
+            .filter(|shape| include(**shape))
             .flat_map(|shape| &self.shapes[*shape as usize].fields)
             .map(|field| (field.name.clone(), field.field_type))
             .collect();
@@ -419,8 +419,8 @@ impl ActiveIndex {
             }
             if end - start > 1 {
                 // Zero padding can make different keys tie, so compare whole keys if any of them ends here.
-                let one_ends = positions[start..end].iter().any(|&at| self.key(at).len() <= depth + 8);
-                if one_ends || end - start <= 8 {
+                let any_key_ends = positions[start..end].iter().any(|&at| self.key(at).len() <= depth + 8);
+                if any_key_ends || end - start <= 8 {
                     positions[start..end].sort_unstable_by(|&a, &b| self.key(a).cmp(self.key(b)));
                 } else {
                     self.sort_by_key(&mut positions[start..end], depth);
@@ -433,7 +433,7 @@ impl ActiveIndex {
 
 /// Returns all positions that exist at the time of the call, ordered by key. Series added since the last call
 /// are sorted in runs and merged in, yielding between steps.
-pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &Pace) -> Rc<Vec<SeriesPosition>> {
+pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
     let (sorted, count) = {
         let index = index.borrow();
         (index.sorted.clone(), index.len())
@@ -441,12 +441,12 @@ pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &Pace) -> Rc<V
     if sorted.len() == count {
         return sorted;
     }
-    let newcomers: Vec<SeriesPosition> = (sorted.len() as u32..count as u32).collect();
+    let added: Vec<SeriesPosition> = (sorted.len() as u32..count as u32).collect();
     let mut runs: Vec<Vec<SeriesPosition>> = Vec::new();
-    for run in newcomers.chunks(SORT_RUN_MAX) {
+    for run in added.chunks(SORT_RUN_MAX) {
         let mut run = run.to_vec();
         index.borrow().sort_by_key(&mut run, 0);
-        pace.spent(64 * run.len() as u64).await;
+        pace.consume(64 * run.len() as u64).await;
         runs.push(run);
     }
     // Merge pairwise, so that each position is moved O(log runs) times.
@@ -461,9 +461,8 @@ pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &Pace) -> Rc<V
         }
         runs = merged;
     }
-    let newcomers = runs.pop().unwrap_or_default();
-    let all =
-        if sorted.is_empty() { newcomers } else { merge_positions(index, &sorted, &newcomers, pace).await };
+    let added = runs.pop().unwrap_or_default();
+    let all = if sorted.is_empty() { added } else { merge_positions(index, &sorted, &added, pace).await };
     let all = Rc::new(all);
     let mut index = index.borrow_mut();
     if index.sorted.len() < all.len() {
@@ -476,7 +475,7 @@ async fn merge_positions(
     index: &RefCell<ActiveIndex>,
     left: &[SeriesPosition],
     right: &[SeriesPosition],
-    pace: &Pace,
+    pace: &YieldBudget,
 ) -> Vec<SeriesPosition> {
     let mut out = Vec::with_capacity(left.len() + right.len());
     let (mut l, mut r) = (0, 0);
@@ -494,7 +493,7 @@ async fn merge_positions(
                 }
             }
         }
-        pace.spent(64 * SORT_RUN_MAX as u64).await;
+        pace.consume(64 * SORT_RUN_MAX as u64).await;
     }
     out.extend_from_slice(&left[l..]);
     out.extend_from_slice(&right[r..]);
@@ -538,7 +537,7 @@ mod tests {
     use crate::model::{BatchBuilder, series_key};
 
     #[test]
-    fn a_position_is_found_again_by_its_key_and_only_by_it() {
+    fn position_is_found_only_by_its_own_key() {
         let mut index = ActiveIndex::new();
         for n in 0..10_000u32 {
             let key = format!("cpu,host=h{n}");
@@ -557,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_active_series_take_less_than_150_mb() {
+    fn million_active_series_use_less_than_150_mb() {
         let mut index = ActiveIndex::new();
         for n in 0..1_000_000u32 {
             let key = format!("cpu,host=host_{n},region=eu-central-1,rack=12,service=3,team=LON");
@@ -570,31 +569,31 @@ mod tests {
     proptest! {
         /// Covers batches that repeat an earlier order, repeat parts of it, or reorder it and add new series.
         #[test]
-        fn series_of_a_batch_are_found_as_one_by_one(
+        fn batch_lookup_matches_individual_lookups(
             batches in prop::collection::vec(prop::collection::vec((0u32..200, 1u32..60), 1..6), 1..6),
         ) {
-            let (mut together, mut one_by_one) = (ActiveIndex::new(), ActiveIndex::new());
+            let (mut batched, mut one_by_one) = (ActiveIndex::new(), ActiveIndex::new());
             for runs in batches {
                 let mut builder = BatchBuilder::new();
-                let mut wanted = Vec::new();
+                let mut expected = Vec::new();
                 for series in runs.iter().flat_map(|&(first, count)| first..first + count) {
                     let key = format!("cpu,host=h{series:03}");
                     let hash = series_key::hash(key.as_bytes());
                     builder.add_series(hash, key.as_bytes());
-                    wanted.push(one_by_one.position(hash, key.as_bytes()).expect("key fits"));
+                    expected.push(one_by_one.position(hash, key.as_bytes()).expect("key fits"));
                 }
-                prop_assert_eq!(together.positions_of(&builder.finish(1, 1)), wanted);
+                prop_assert_eq!(batched.positions_of(&builder.finish(1, 1)), expected);
             }
         }
 
         /// The order in which new series arrive must not affect the result.
         #[test]
-        fn sorted_positions_follow_the_keys(
+        fn sorted_positions_are_in_key_order(
             keys in prop::collection::vec("(cpu|disk)?,[a\0]{0,20}[a-c]{0,3}", 1..200),
             parts in 1usize..5,
         ) {
             let index = RefCell::new(ActiveIndex::new());
-            let pace = Pace::new();
+            let pace = YieldBudget::new();
             for part in keys.chunks(keys.len().div_ceil(parts)) {
                 for key in part {
                     index.borrow_mut().position(series_key::hash(key.as_bytes()), key.as_bytes());

@@ -22,7 +22,7 @@ pub struct FieldDefinition {
     pub field_type: FieldType,
 }
 
-crate::coded_struct!(FieldDefinition { measurement, field, field_type });
+crate::binary_struct!(FieldDefinition { measurement, field, field_type });
 
 /// The fields of a batch whose types are unknown, split into bounded requests to the field type authority.
 ///
@@ -73,14 +73,14 @@ pub struct FieldTypes {
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
     bytes: u64,
     /// Number of times that a measurement was removed. See [`look_up`].
-    forgotten: u64,
+    removal_count: u64,
 }
 
 /// The result of checking a batch for field type conflicts.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct TypeCheck {
     /// Whether each shape's rows are rejected, indexed by shape position. Empty if there is no conflict.
-    pub refused: Vec<bool>,
+    pub rejected: Vec<bool>,
     /// The conflict in the first rejected row.
     pub conflict: Option<FieldTypeConflict>,
     /// The index of the first rejected row, and the number of rejected rows.
@@ -98,7 +98,7 @@ impl FieldTypes {
         self.bytes
     }
 
-    pub fn knows_group(&self, group: ShardGroupId) -> bool {
+    pub fn contains_group(&self, group: ShardGroupId) -> bool {
         self.groups.contains_key(&group)
     }
 
@@ -116,7 +116,7 @@ impl FieldTypes {
     pub fn unknown<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         let group = self.groups.get(&group);
         let mut unknown = Vec::new();
-        let mut asked: HashSet<(&[u8], &[u8])> = HashSet::new();
+        let mut seen: HashSet<(&[u8], &[u8])> = HashSet::new();
         for at in 0..batch.shape_count() as u32 {
             let shape = batch.shape(at);
             let known = group.and_then(|group| group.get(shape.measurement()));
@@ -124,7 +124,7 @@ impl FieldTypes {
                 if known.is_some_and(|known| known.contains_key(name)) {
                     continue;
                 }
-                if asked.insert((shape.measurement(), name)) {
+                if seen.insert((shape.measurement(), name)) {
                     unknown.push((shape.measurement(), name, field_type));
                 }
             }
@@ -133,7 +133,7 @@ impl FieldTypes {
     }
 
     /// Caches definitions confirmed by the field type authority.
-    pub fn learn(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
+    pub fn insert(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         let measurements = self.groups.entry(group).or_default();
         for definition in definitions {
             let fields = match measurements.get_mut(&definition.measurement) {
@@ -153,40 +153,40 @@ impl FieldTypes {
     ///
     /// Returns the effective definitions and the subset that is new. Fields beyond the per-measurement limit
     /// are omitted. The caller must make the new definitions durable before inserting them.
-    pub fn decide(
+    pub fn resolve(
         &self,
         group: ShardGroupId,
-        asked: &[FieldDefinition],
+        requested: &[FieldDefinition],
     ) -> (Vec<FieldDefinition>, Vec<FieldDefinition>) {
-        let mut answer = Vec::with_capacity(asked.len());
+        let mut resolved = Vec::with_capacity(requested.len());
         let mut new: Vec<FieldDefinition> = Vec::new();
-        let mut decided: HashMap<&[u8], HashMap<&[u8], FieldType>> = HashMap::new();
-        for definition in asked {
+        let mut pending: HashMap<&[u8], HashMap<&[u8], FieldType>> = HashMap::new();
+        for definition in requested {
             let fields = self.fields(group, &definition.measurement);
-            let new_here = decided.entry(&definition.measurement).or_default();
+            let new_fields = pending.entry(&definition.measurement).or_default();
             let existing = fields
                 .and_then(|fields| fields.get(&definition.field))
-                .or_else(|| new_here.get(definition.field.as_slice()))
+                .or_else(|| new_fields.get(definition.field.as_slice()))
                 .copied();
             if existing.is_none() {
-                if fields.map_or(0, HashMap::len) + new_here.len() >= FIELDS_PER_MEASUREMENT_MAX {
+                if fields.map_or(0, HashMap::len) + new_fields.len() >= FIELDS_PER_MEASUREMENT_MAX {
                     continue;
                 }
-                new_here.insert(&definition.field, definition.field_type);
+                new_fields.insert(&definition.field, definition.field_type);
                 new.push(definition.clone());
             }
             let field_type = existing.unwrap_or(definition.field_type);
-            answer.push(FieldDefinition { field_type, ..definition.clone() });
+            resolved.push(FieldDefinition { field_type, ..definition.clone() });
         }
-        (answer, new)
+        (resolved, new)
     }
 
     /// Finds the rows of a batch that have a type conflict, and describes the first conflict. Rejects nothing
     /// if the batch is already marked as checked.
-    pub fn check(&self, group: ShardGroupId, batch: &Batch) -> Verdict {
-        let mut verdict = Verdict::default();
+    pub fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
+        let mut check = TypeCheck::default();
         if batch.is_checked() {
-            return verdict;
+            return check;
         }
         let group = self.groups.get(&group);
         let mut conflicts: Vec<Option<FieldTypeConflict>> = Vec::new();
@@ -210,41 +210,41 @@ impl FieldTypes {
             }
         }
         if conflicts.is_empty() {
-            return verdict;
+            return check;
         }
-        verdict.refused = conflicts.iter().map(Option::is_some).collect();
+        check.rejected = conflicts.iter().map(Option::is_some).collect();
         for (row_at, row) in batch.rows().enumerate() {
             if let Some(conflict) = &conflicts[row.shape as usize] {
-                if verdict.rows == 0 {
-                    verdict.first_row = row_at as u32;
-                    verdict.conflict = Some(conflict.clone());
+                if check.rows == 0 {
+                    check.first_row = row_at as u32;
+                    check.conflict = Some(conflict.clone());
                 }
-                verdict.rows += 1;
+                check.rows += 1;
             }
         }
-        verdict
+        check
     }
 
     /// Removes the rows with a type conflict from a batch, and marks the batch as checked.
-    pub fn admit(&self, group: ShardGroupId, batch: &mut Batch) -> Verdict {
-        let verdict = self.check(group, batch);
-        if verdict.rows > 0 {
-            *batch = batch.without(&verdict.refused);
+    pub fn admit(&self, group: ShardGroupId, batch: &mut Batch) -> TypeCheck {
+        let check = self.check(group, batch);
+        if check.rows > 0 {
+            *batch = batch.without_shapes(&check.rejected);
         }
         batch.set_checked();
-        verdict
+        check
     }
 
-    pub fn forget_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
-        self.forgotten += 1;
+    pub fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
+        self.removal_count += 1;
         if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {
-            self.bytes -= bytes_of(measurement, &fields).min(self.bytes);
+            self.bytes -= measurement_bytes(measurement, &fields).min(self.bytes);
         }
     }
 
-    pub fn forget_group(&mut self, group: ShardGroupId) {
+    pub fn remove_group(&mut self, group: ShardGroupId) {
         for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
-            self.bytes -= bytes_of(&measurement, &fields).min(self.bytes);
+            self.bytes -= measurement_bytes(&measurement, &fields).min(self.bytes);
         }
     }
 }
@@ -255,19 +255,19 @@ impl FieldTypes {
 /// no longer applies, which this core would keep enforcing.
 pub async fn look_up<T, E, F: Future<Output = Result<T, E>>>(
     types: &RefCell<FieldTypes>,
-    ask: impl Fn() -> F,
+    fetch: impl Fn() -> F,
 ) -> Result<T, E> {
-    let forgotten = types.borrow().forgotten;
+    let removal_count = types.borrow().removal_count;
     let mut is_first = true;
     loop {
-        let response = ask().await?;
-        if !std::mem::take(&mut is_first) || types.borrow().forgotten == forgotten {
+        let response = fetch().await?;
+        if !std::mem::take(&mut is_first) || types.borrow().removal_count == removal_count {
             return Ok(response);
         }
     }
 }
 
-fn bytes_of(measurement: &[u8], fields: &MeasurementFields) -> u64 {
+fn measurement_bytes(measurement: &[u8], fields: &MeasurementFields) -> u64 {
     96 + measurement.len() as u64 + fields.keys().map(|name| 48 + name.len() as u64).sum::<u64>()
 }
 
@@ -294,22 +294,22 @@ mod tests {
     }
 
     #[test]
-    fn the_first_type_to_arrive_wins_and_other_types_are_refused_with_the_facts() {
-        let mut registrar = FieldTypes::new();
-        let mut copy = FieldTypes::new();
+    fn first_type_wins_and_conflicts_are_reported() {
+        let mut authority = FieldTypes::new();
+        let mut cache = FieldTypes::new();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
-        let unknown: Vec<_> = copy.unknown(GROUP, &batch).flatten().collect();
+        let unknown: Vec<_> = cache.unknown(GROUP, &batch).flatten().collect();
         assert_eq!(unknown.len(), 2, "each field is requested once, with its first type");
-        let (answer, new) = registrar.decide(GROUP, &unknown);
-        assert_eq!((answer.len(), new.len()), (2, 2));
-        registrar.learn(GROUP, &new);
-        copy.learn(GROUP, &answer);
-        assert!(copy.unknown(GROUP, &batch).is_empty());
-        let verdict = copy.check(GROUP, &batch);
-        assert_eq!(verdict.refused, [false, false, true]);
-        assert_eq!((verdict.first_row, verdict.rows), (2, 1));
+        let (resolved, new) = authority.resolve(GROUP, &unknown);
+        assert_eq!((resolved.len(), new.len()), (2, 2));
+        authority.insert(GROUP, &new);
+        cache.insert(GROUP, &resolved);
+        assert!(cache.unknown(GROUP, &batch).is_empty());
+        let check = cache.check(GROUP, &batch);
+        assert_eq!(check.rejected, [false, false, true]);
+        assert_eq!((check.first_row, check.rows), (2, 1));
         assert_eq!(
-            verdict.conflict,
+            check.conflict,
             Some(FieldTypeConflict {
                 measurement: b"m".to_vec(),
                 field: b"v".to_vec(),
@@ -323,59 +323,62 @@ mod tests {
             field: b"v".to_vec(),
             field_type: FieldType::Integer,
         };
-        let (answer, new) = registrar.decide(GROUP, &[late]);
-        assert_eq!((answer[0].field_type, new.len()), (FieldType::Float, 0));
+        let (resolved, new) = authority.resolve(GROUP, &[late]);
+        assert_eq!((resolved[0].field_type, new.len()), (FieldType::Float, 0));
     }
 
     #[test]
-    fn a_batch_without_the_refused_rows_is_refused_nothing_and_a_checked_one_is_not_asked_about() {
+    fn filtered_and_checked_batches_have_no_conflicts() {
         let mut types = FieldTypes::new();
         let (float, text) = (Value::Float(1.0), Value::String(b"x".to_vec()));
         let mixed = batch(&[("v", float.clone()), ("v", text), ("w", float)]);
-        types.learn(GROUP, &types.unknown(GROUP, &mixed).next().unwrap());
-        let verdict = types.check(GROUP, &mixed);
-        assert_eq!((verdict.first_row, verdict.rows), (1, 1));
-        let left = mixed.without(&verdict.refused);
-        assert_eq!((left.row_count(), left.shape_count(), left.version()), (2, 2, mixed.version()));
-        assert_eq!(left.rows().map(|row| row.timestamp).collect::<Vec<_>>(), [0, 2]);
-        assert_eq!(types.check(GROUP, &left), Verdict::default());
-        let none = mixed.without(&[true, true, true]);
+        types.insert(GROUP, &types.unknown(GROUP, &mixed).next().unwrap());
+        let check = types.check(GROUP, &mixed);
+        assert_eq!((check.first_row, check.rows), (1, 1));
+        let filtered = mixed.without_shapes(&check.rejected);
+        assert_eq!(
+            (filtered.row_count(), filtered.shape_count(), filtered.version()),
+            (2, 2, mixed.version())
+        );
+        assert_eq!(filtered.rows().map(|row| row.timestamp).collect::<Vec<_>>(), [0, 2]);
+        assert_eq!(types.check(GROUP, &filtered), TypeCheck::default());
+        let none = mixed.without_shapes(&[true, true, true]);
         assert_eq!((none.row_count(), none.series_count()), (0, 0));
 
         let mut checked = mixed;
         checked.set_checked();
-        assert_eq!(types.check(GROUP, &checked), Verdict::default());
+        assert_eq!(types.check(GROUP, &checked), TypeCheck::default());
         let read = Batch::from_bytes(checked.as_bytes().to_vec()).expect("a batch");
-        assert!(read.is_checked() && !left.is_checked());
+        assert!(read.is_checked() && !filtered.is_checked());
     }
 
     #[test]
-    fn fields_of_one_name_are_told_apart_by_their_measurement_and_asked_twice_are_decided_once() {
-        let registrar = FieldTypes::new();
-        let ask = |measurement: &str, field: &str, field_type| FieldDefinition {
+    fn fields_are_resolved_once_per_measurement() {
+        let authority = FieldTypes::new();
+        let definition = |measurement: &str, field: &str, field_type| FieldDefinition {
             measurement: measurement.into(),
             field: field.into(),
             field_type,
         };
-        let asked = [
-            ask("m", "v", FieldType::Float),
-            ask("n", "v", FieldType::Integer),
-            ask("m", "v", FieldType::String),
-            ask("n", "w", FieldType::Boolean),
+        let requested = [
+            definition("m", "v", FieldType::Float),
+            definition("n", "v", FieldType::Integer),
+            definition("m", "v", FieldType::String),
+            definition("n", "w", FieldType::Boolean),
         ];
-        let (answer, new) = registrar.decide(GROUP, &asked);
-        let types: Vec<FieldType> = answer.iter().map(|definition| definition.field_type).collect();
+        let (resolved, new) = authority.resolve(GROUP, &requested);
+        let types: Vec<FieldType> = resolved.iter().map(|definition| definition.field_type).collect();
         assert_eq!(types, [FieldType::Float, FieldType::Integer, FieldType::Float, FieldType::Boolean]);
-        assert_eq!(new, [asked[0].clone(), asked[1].clone(), asked[3].clone()]);
+        assert_eq!(new, [requested[0].clone(), requested[1].clone(), requested[3].clone()]);
     }
 
     #[test]
-    fn a_lookup_that_overlaps_a_drop_is_repeated_once() {
+    fn lookup_that_overlaps_a_drop_is_retried_once() {
         for (drops, expected) in [(false, 1), (true, 2)] {
             let (types, calls) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
             let fetch = || async {
                 if drops {
-                    types.borrow_mut().forget_measurement(GROUP, b"m");
+                    types.borrow_mut().remove_measurement(GROUP, b"m");
                 }
                 calls.set(calls.get() + 1);
                 Ok::<_, ()>(calls.get())
@@ -385,18 +388,18 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_measurement_may_come_back_with_other_types() {
+    fn dropped_measurement_can_be_recreated_with_new_types() {
         let mut types = FieldTypes::new();
         let float = batch(&[("v", Value::Float(1.0))]);
-        types.learn(GROUP, &types.unknown(GROUP, &float).next().unwrap());
+        types.insert(GROUP, &types.unknown(GROUP, &float).next().unwrap());
         let integer = batch(&[("v", Value::Integer(1))]);
         assert_eq!(types.check(GROUP, &integer).rows, 1);
-        types.forget_measurement(GROUP, b"m");
+        types.remove_measurement(GROUP, b"m");
         assert_eq!(types.bytes(), 0);
         assert_eq!(types.check(GROUP, &integer).rows, 0);
-        types.learn(GROUP, &types.unknown(GROUP, &integer).next().unwrap());
+        types.insert(GROUP, &types.unknown(GROUP, &integer).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
-        types.forget_group(GROUP);
-        assert!(!types.knows_group(GROUP) && types.bytes() == 0);
+        types.remove_group(GROUP);
+        assert!(!types.contains_group(GROUP) && types.bytes() == 0);
     }
 }

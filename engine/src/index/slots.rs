@@ -8,10 +8,10 @@ use crate::prefetch::prefetch;
 /// Minimum number of slots.
 const SLOTS_MIN: usize = 16;
 /// The table grows when its load factor would exceed this fraction.
-const FULL: (usize, usize) = (4, 5);
+const LOAD_FACTOR_MAX: (usize, usize) = (4, 5);
 /// Once the table holds `1 / EXPECTED_DIVISOR` of the expected entries, it grows straight to the expected
 /// size.
-const EXPECTED_PART: usize = 16;
+const EXPECTED_DIVISOR: usize = 16;
 
 /// Marks a free slot. Zero is avoided because zeroed memory is initially backed by the kernel's shared zero
 /// page, so each page would fault twice: on the first read and again on the first write.
@@ -21,7 +21,7 @@ const FREE: u64 = u64::MAX;
 /// the table can grow without the full hashes. The lowest bits are skipped because they select the shard and
 /// are therefore similar for all entries.
 #[inline]
-fn mark(hash: u64) -> u32 {
+fn fingerprint(hash: u64) -> u32 {
     (hash >> 20) as u32
 }
 
@@ -37,7 +37,7 @@ pub struct Slots {
 
 impl Slots {
     /// Creates an empty table that is expected to grow to `expected` entries.
-    pub fn expecting(expected: usize) -> Self {
+    pub fn with_expected_len(expected: usize) -> Self {
         Self { expected, ..Self::default() }
     }
 
@@ -48,28 +48,28 @@ impl Slots {
 
     /// Returns how many more entries are expected, or 0 until enough have arrived to make the estimate
     /// credible.
-    pub fn to_come(&self) -> usize {
-        if self.used < self.expected / EXPECTED_PART { 0 } else { self.expected.saturating_sub(self.used) }
+    pub fn expected_remaining(&self) -> usize {
+        if self.used < self.expected / EXPECTED_DIVISOR { 0 } else { self.expected.saturating_sub(self.used) }
     }
 
     /// Returns the slot at which a probe starts.
     #[inline]
-    fn start(&self, mark: u32) -> usize {
-        mark as usize & self.slots.len().wrapping_sub(1)
+    fn start(&self, fingerprint: u32) -> usize {
+        fingerprint as usize & self.slots.len().wrapping_sub(1)
     }
 
     #[inline]
     pub fn prefetch(&self, hash: u64) {
-        prefetch(&self.slots, self.start(mark(hash)));
+        prefetch(&self.slots, self.start(fingerprint(hash)));
     }
 
     /// Returns the first position with this hash's fingerprint that `is_match` accepts.
     #[inline]
-    pub fn find(&self, hash: u64, mut is_it: impl FnMut(u32) -> bool) -> Option<u32> {
+    pub fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         if self.slots.is_empty() {
             return None;
         }
-        let mark = mark(hash);
+        let mark = fingerprint(hash);
         let mut at = self.start(mark);
         loop {
             let slot = self.slots[at];
@@ -78,7 +78,7 @@ impl Slots {
             }
             if slot as u32 == mark {
                 let position = (slot >> 32) as u32;
-                if is_it(position) {
+                if is_match(position) {
                     return Some(position);
                 }
             }
@@ -88,15 +88,15 @@ impl Slots {
 
     /// Inserts a position, which must be less than `u32::MAX` and not already in the table.
     pub fn insert(&mut self, hash: u64, position: u32) {
-        if !has_room(self.slots.len(), self.used + 1) {
+        if !has_capacity(self.slots.len(), self.used + 1) {
             let mut count = (2 * self.slots.len()).max(SLOTS_MIN);
-            while !has_room(count, self.used + self.to_come()) {
+            while !has_capacity(count, self.used + self.expected_remaining()) {
                 count *= 2;
             }
-            let before = std::mem::replace(&mut self.slots, vec![FREE; count]);
-            before.into_iter().filter(|slot| *slot != FREE).for_each(|slot| self.put(slot));
+            let old_slots = std::mem::replace(&mut self.slots, vec![FREE; count]);
+            old_slots.into_iter().filter(|slot| *slot != FREE).for_each(|slot| self.put(slot));
         }
-        self.put(u64::from(position) << 32 | u64::from(mark(hash)));
+        self.put(u64::from(position) << 32 | u64::from(fingerprint(hash)));
         self.used += 1;
     }
 
@@ -110,8 +110,8 @@ impl Slots {
 }
 
 /// Returns whether `positions` entries fit in `slots` slots within the maximum load factor.
-fn has_room(slots: usize, positions: usize) -> bool {
-    positions * FULL.1 <= slots * FULL.0
+fn has_capacity(slots: usize, positions: usize) -> bool {
+    positions * LOAD_FACTOR_MAX.1 <= slots * LOAD_FACTOR_MAX.0
 }
 
 #[cfg(test)]
@@ -121,8 +121,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_grows_to_what_is_expected_once_a_part_of_it_came() {
-        let (mut slots, mut grown) = (Slots::expecting(1_000), Vec::new());
+    fn table_grows_to_expected_size_after_a_fraction_arrives() {
+        let (mut slots, mut grown) = (Slots::with_expected_len(1_000), Vec::new());
         for position in 0..1_000 {
             slots.insert(u64::from(position) << 20, position);
             grown.push(slots.slots.len());
@@ -134,11 +134,11 @@ mod tests {
     proptest! {
         /// Covers hashes that collide partly or completely.
         #[test]
-        fn what_was_inserted_is_found(hashes in prop::collection::vec(
+        fn inserted_positions_are_found(hashes in prop::collection::vec(
             prop_oneof![any::<u64>(), (0u64..4).prop_map(|n| n << 60), (0u64..4).prop_map(|n| 7 | n << 20)],
             0..300,
         ), expected in 0usize..1_000) {
-            let mut slots = Slots::expecting(expected);
+            let mut slots = Slots::with_expected_len(expected);
             for (position, &hash) in hashes.iter().enumerate() {
                 slots.insert(hash, position as u32);
             }

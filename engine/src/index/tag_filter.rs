@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 use crate::error::{Error, Result};
 use crate::model::varint::{put_varint, take_varint};
 use crate::model::{TagFilter, series_key};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
@@ -19,7 +19,7 @@ pub const MEASUREMENT: &[u8] = b"_name";
 
 /// Evaluates a comparison on `_name`, which matches either all series of the measurement or none. Returns
 /// `None` for any other filter.
-pub fn about_measurement(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
+pub fn match_measurement_name(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
     let (TagFilter::Equal { name, .. }
     | TagFilter::NotEqual { name, .. }
     | TagFilter::Matches { name, .. }
@@ -59,19 +59,19 @@ pub enum TagMatcher {
 
 /// The estimated CPU cost of matching one key or value.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Work {
+pub struct MatchCost {
     ns: u64,
     /// True if a regular expression is involved, which can take milliseconds on some values.
-    is_guess: bool,
+    is_lower_bound: bool,
 }
 
-impl Work {
+impl MatchCost {
     /// Charges one match, plus `ns` for other work, to the yield budget.
     #[inline]
-    pub async fn spent(self, pace: &Pace, ns: u64) {
-        match self.is_guess {
-            true => pace.spent_at_least(self.ns + ns).await,
-            false => pace.spent(self.ns + ns).await,
+    pub async fn charge(self, pace: &YieldBudget, ns: u64) {
+        match self.is_lower_bound {
+            true => pace.consume_at_least(self.ns + ns).await,
+            false => pace.consume(self.ns + ns).await,
         }
     }
 }
@@ -80,7 +80,7 @@ impl TagMatcher {
     /// Compiles a filter. Returns `Error::Invalid` if a pattern does not compile.
     pub fn new(filter: &TagFilter) -> Result<Self> {
         Ok(match filter {
-            TagFilter::Constant(holds) => Self::Constant(*holds),
+            TagFilter::Constant(value) => Self::Constant(*value),
             TagFilter::Equal { name, value } => {
                 Self::Equal { name: name.clone(), value: value.clone(), negated: false }
             }
@@ -89,8 +89,8 @@ impl TagMatcher {
             }
             TagFilter::Matches { name, pattern } => Self::regex(name, pattern, false)?,
             TagFilter::NotMatches { name, pattern } => Self::regex(name, pattern, true)?,
-            TagFilter::And(parts) => Self::And(Self::list(parts, true)?),
-            TagFilter::Or(parts) => Self::Or(Self::list(parts, false)?),
+            TagFilter::And(parts) => Self::And(Self::compile_operands(parts, true)?),
+            TagFilter::Or(parts) => Self::Or(Self::compile_operands(parts, false)?),
         })
     }
 
@@ -101,7 +101,7 @@ impl TagMatcher {
 
     /// Compiles the operands of an `OR` or, if `negated`, an `AND`. Equality tests on the same tag
     /// (inequality tests if `negated`) are combined into one set lookup.
-    fn list(parts: &[TagFilter], negated: bool) -> Result<Vec<Self>> {
+    fn compile_operands(parts: &[TagFilter], negated: bool) -> Result<Vec<Self>> {
         let mut lists: BTreeMap<&[u8], HashSet<Vec<u8>>> = BTreeMap::new();
         let mut matchers = Vec::new();
         for part in parts {
@@ -118,15 +118,15 @@ impl TagMatcher {
     }
 
     /// Estimates the cost of matching one key.
-    pub fn work(&self) -> Work {
+    pub fn cost(&self) -> MatchCost {
         match self {
-            Self::Constant(_) => Work { ns: 1, is_guess: false },
-            Self::Equal { .. } | Self::OneOf { .. } => Work { ns: 50, is_guess: false },
-            Self::Matches { .. } => Work { ns: 200, is_guess: true },
+            Self::Constant(_) => MatchCost { ns: 1, is_lower_bound: false },
+            Self::Equal { .. } | Self::OneOf { .. } => MatchCost { ns: 50, is_lower_bound: false },
+            Self::Matches { .. } => MatchCost { ns: 200, is_lower_bound: true },
             Self::And(parts) | Self::Or(parts) => {
-                parts.iter().map(Self::work).fold(Work::default(), |sum, part| Work {
+                parts.iter().map(Self::cost).fold(MatchCost::default(), |sum, part| MatchCost {
                     ns: sum.ns + part.ns,
-                    is_guess: sum.is_guess || part.is_guess,
+                    is_lower_bound: sum.is_lower_bound || part.is_lower_bound,
                 })
             }
         }
@@ -168,17 +168,17 @@ impl TagMatcher {
 
     /// Returns whether a value of the tag `name` matches, or `None` if the condition involves other tags.
     pub fn matches_value(&self, name: &[u8], value: &[u8]) -> Option<bool> {
-        if !self.is_about(name) {
+        if !self.depends_only_on(name) {
             return None;
         }
         Some(self.matches(&|_| Some(Cow::Borrowed(value))))
     }
 
-    fn is_about(&self, tag: &[u8]) -> bool {
+    fn depends_only_on(&self, tag: &[u8]) -> bool {
         match self {
             Self::Constant(_) => true,
             Self::Equal { name, .. } | Self::OneOf { name, .. } | Self::Matches { name, .. } => name == tag,
-            Self::And(parts) | Self::Or(parts) => parts.iter().all(|part| part.is_about(tag)),
+            Self::And(parts) | Self::Or(parts) => parts.iter().all(|part| part.depends_only_on(tag)),
         }
     }
 }
@@ -214,10 +214,10 @@ pub fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
 
 /// Decodes a filter from the front of `bytes`. Returns `None` if the bytes are malformed.
 pub fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
-    take_filter_below(bytes, FILTER_DEPTH_MAX)
+    take_filter_with_depth(bytes, FILTER_DEPTH_MAX)
 }
 
-fn take_filter_below(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> {
+fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> {
     let depth = depth.checked_sub(1)?;
     let (&kind, rest) = bytes.split_first()?;
     *bytes = rest;
@@ -248,7 +248,7 @@ fn take_filter_below(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> {
             let count = take_varint(bytes)?;
             let mut parts = Vec::new();
             for _ in 0..count {
-                parts.push(take_filter_below(bytes, depth)?);
+                parts.push(take_filter_with_depth(bytes, depth)?);
             }
             if kind == 5 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
         }
@@ -262,7 +262,7 @@ mod tests {
     use crate::model::SeriesKey;
 
     #[test]
-    fn a_missing_tag_is_the_empty_string() {
+    fn missing_tag_matches_as_empty_string() {
         let key = SeriesKey::build(b"cpu", &[(b"host", b"a b"), (b"rack", b"7")]).0;
         let equal = |name: &str, value: &str| TagFilter::Equal { name: name.into(), value: value.into() };
         let unequal =
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_on_one_tag_is_answered_from_its_value() {
+    fn single_tag_condition_is_evaluated_on_the_value() {
         let filter = TagFilter::Equal { name: b"host".to_vec(), value: b"a".to_vec() };
         let matcher = TagMatcher::new(&filter).expect("compiles");
         assert_eq!(matcher.matches_value(b"host", b"a"), Some(true));

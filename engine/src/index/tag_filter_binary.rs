@@ -4,12 +4,12 @@
 //! [`put_filter`](super::tag_filter::put_filter)). Both encodings are stored on disk, so neither can change.
 
 use crate::model::TagFilter;
-use crate::model::binary::{Coded, Malformed, take_byte};
+use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 
 /// Filters nested deeper than this are rejected as malformed. The parser's own limit is lower.
 const FILTER_DEPTH_MAX: u32 = 256;
 
-impl Coded for TagFilter {
+impl BinaryCodec for TagFilter {
     fn put(&self, out: &mut Vec<u8>) {
         let mut leaf = |number: u8, name: &Vec<u8>, value: &[u8]| {
             out.push(number);
@@ -43,17 +43,17 @@ fn take_filter(bytes: &mut &[u8], depth: u32) -> Result<TagFilter, Malformed> {
     }
     let number = take_byte(bytes)?;
     Ok(match number {
-        0 => TagFilter::Equal { name: Coded::take(bytes)?, value: Coded::take(bytes)? },
-        1 => TagFilter::NotEqual { name: Coded::take(bytes)?, value: Coded::take(bytes)? },
-        2 => TagFilter::Matches { name: Coded::take(bytes)?, pattern: Coded::take(bytes)? },
-        3 => TagFilter::NotMatches { name: Coded::take(bytes)?, pattern: Coded::take(bytes)? },
+        0 => TagFilter::Equal { name: BinaryCodec::take(bytes)?, value: BinaryCodec::take(bytes)? },
+        1 => TagFilter::NotEqual { name: BinaryCodec::take(bytes)?, value: BinaryCodec::take(bytes)? },
+        2 => TagFilter::Matches { name: BinaryCodec::take(bytes)?, pattern: BinaryCodec::take(bytes)? },
+        3 => TagFilter::NotMatches { name: BinaryCodec::take(bytes)?, pattern: BinaryCodec::take(bytes)? },
         4 | 5 => {
             let count = u64::take(bytes)?;
             let parts: Vec<TagFilter> =
                 (0..count).map(|_| take_filter(bytes, depth + 1)).collect::<Result<_, _>>()?;
             if number == 4 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
         }
-        6 => TagFilter::Constant(Coded::take(bytes)?),
+        6 => TagFilter::Constant(BinaryCodec::take(bytes)?),
         _ => return Err(Malformed("tag filter")),
     })
 }

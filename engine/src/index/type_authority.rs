@@ -15,43 +15,55 @@ use crate::compact::tombstone::{take_byte, take_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypes};
-use crate::journal::{Damage, Journal, JournalOptions, Replay, ReplayReport};
+use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
 use crate::model::varint::put_varint;
 use crate::model::{FieldType, ShardGroupId};
-use crate::task::notify::Gate;
+use crate::task::notify::LocalMutex;
 
 /// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
 /// usually arrive for one group after another.
 const JOURNALS_OPEN_MAX: usize = 32;
 
 /// Assigns field types for the shard groups that this core is responsible for. One per core.
-pub struct Registrar<D: Disk> {
+pub struct FieldTypeAuthority<D: Disk> {
     disk: D,
     types: Rc<RefCell<FieldTypes>>,
-    damages: Damages,
+    corruptions: CorruptionLog,
     journals: RefCell<BTreeMap<ShardGroupId, Rc<Journal<D>>>>,
     /// Always at least 1.
     journals_open_max: usize,
     /// Serializes type assignments, removals and the opening of journals.
-    deciding: Gate,
+    lock: LocalMutex,
 }
 
 /// Corruption found in field type journals.
-pub type Damages = Rc<RefCell<Vec<Damage>>>;
+pub type CorruptionLog = Rc<RefCell<Vec<Corruption>>>;
 
 /// Maximum number of corruptions retained for reporting.
-const DAMAGES_MAX: usize = 1024;
+const CORRUPTIONS_MAX: usize = 1024;
 
-fn folder(group: ShardGroupId) -> String {
+fn journal_dir(group: ShardGroupId) -> String {
     format!("data/{group}/fields")
 }
 
-impl<D: Disk> Registrar<D> {
+impl<D: Disk> FieldTypeAuthority<D> {
     /// Creates an authority that keeps at most `files_open_max` files open. Assigned types are added to
     /// `types`, the core's cache. Corruption found in the journals is added to `corruptions`.
-    pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages, files_open_max: usize) -> Self {
+    pub fn new(
+        disk: D,
+        types: Rc<RefCell<FieldTypes>>,
+        corruptions: CorruptionLog,
+        files_open_max: usize,
+    ) -> Self {
         let journals_open_max = files_open_max.clamp(1, JOURNALS_OPEN_MAX);
-        Self { disk, types, damages, journals: RefCell::default(), journals_open_max, deciding: Gate::new() }
+        Self {
+            disk,
+            types,
+            corruptions,
+            journals: RefCell::default(),
+            journals_open_max,
+            lock: LocalMutex::new(),
+        }
     }
 
     /// Assigns types to new fields and returns the effective definitions in request order. New definitions
@@ -59,41 +71,41 @@ impl<D: Disk> Registrar<D> {
     pub async fn register(
         &self,
         group: ShardGroupId,
-        asked: &[FieldDefinition],
+        requested: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>> {
-        let _inside = self.deciding.enter().await;
+        let _guard = self.lock.lock().await;
         let journal = self.journal(group).await?;
-        let (answer, new) = self.types.borrow().decide(group, asked);
+        let (resolved, new) = self.types.borrow().resolve(group, requested);
         if !new.is_empty() {
             journal.append(&definitions_to_bytes(&new)).await?;
-            self.types.borrow_mut().learn(group, &new);
+            self.types.borrow_mut().insert(group, &new);
         }
-        Ok(answer)
+        Ok(resolved)
     }
 
     /// Returns the requested fields that already have a type, with that type.
-    pub async fn known(
+    pub async fn existing_types(
         &self,
         group: ShardGroupId,
-        mut asked: Vec<FieldDefinition>,
+        mut requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
         // If the journal is already loaded, skip the lock so that a slow disk write cannot delay the lookup.
         if !self.journals.borrow().contains_key(&group) {
-            let _inside = self.deciding.enter().await;
+            let _guard = self.lock.lock().await;
             self.journal(group).await?;
         }
         let types = self.types.borrow();
-        asked.retain_mut(|field| {
+        requested.retain_mut(|field| {
             let known = types.field_type(group, &field.measurement, &field.field);
             field.field_type = known.unwrap_or(field.field_type);
             known.is_some()
         });
-        Ok(asked)
+        Ok(requested)
     }
 
     /// Durably removes a measurement's types.
-    pub async fn forget(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
-        let _inside = self.deciding.enter().await;
+    pub async fn remove_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+        let _guard = self.lock.lock().await;
         let journal = self.journal(group).await?;
         if self.types.borrow().fields(group, measurement).is_none() {
             return Ok(());
@@ -101,7 +113,7 @@ impl<D: Disk> Registrar<D> {
         let mut record = vec![1];
         record.extend_from_slice(measurement);
         journal.append(&record).await?;
-        self.types.borrow_mut().forget_measurement(group, measurement);
+        self.types.borrow_mut().remove_measurement(group, measurement);
         Ok(())
     }
 
@@ -111,22 +123,22 @@ impl<D: Disk> Registrar<D> {
         if let Some(journal) = self.journals.borrow().get(&group) {
             return Ok(journal.clone());
         }
-        let crowded = {
+        let evicted = {
             let mut journals = self.journals.borrow_mut();
             if journals.len() >= self.journals_open_max { journals.pop_first() } else { None }
         };
-        if let Some((_, journal)) = crowded {
+        if let Some((_, journal)) = evicted {
             journal.close().await?;
         }
-        let folder = folder(group);
-        self.disk.create_dir_all(&folder).await?;
-        let mut replay = Replay::open(self.disk.clone(), &folder, JournalOptions::growing()).await?;
+        let dir = journal_dir(group);
+        self.disk.create_dir_all(&dir).await?;
+        let mut replay = Replay::open(self.disk.clone(), &dir, JournalOptions::growing()).await?;
         while let Some(record) = replay.next().await? {
             apply(&mut self.types.borrow_mut(), group, record.body)
-                .ok_or_else(|| malformed(&folder, record.sequence))?;
+                .ok_or_else(|| malformed(&dir, record.sequence))?;
         }
         let (journal, report) = replay.finish(0).await?;
-        note_damages(&self.damages, &report);
+        record_corruptions(&self.corruptions, &report);
         let journal = Rc::new(journal);
         self.journals.borrow_mut().insert(group, journal.clone());
         Ok(journal)
@@ -134,7 +146,7 @@ impl<D: Disk> Registrar<D> {
 
     /// Closes all journals.
     pub async fn close(&self) -> Result<()> {
-        let _inside = self.deciding.enter().await;
+        let _guard = self.lock.lock().await;
         for journal in self.journals.take().into_values() {
             journal.close().await?;
         }
@@ -147,34 +159,33 @@ impl<D: Disk> Registrar<D> {
 pub async fn read_types<D: Disk>(
     disk: &D,
     types: &RefCell<FieldTypes>,
-    damages: &Damages,
+    corruptions: &CorruptionLog,
     group: ShardGroupId,
 ) -> Result<()> {
-    let folder = folder(group);
-    let mut replay = Replay::open(disk.clone(), &folder, JournalOptions::growing()).await?;
-    types.borrow_mut().learn(group, &[]);
+    let dir = journal_dir(group);
+    let mut replay = Replay::open(disk.clone(), &dir, JournalOptions::growing()).await?;
+    types.borrow_mut().insert(group, &[]);
     while let Some(record) = replay.next().await? {
-        apply(&mut types.borrow_mut(), group, record.body)
-            .ok_or_else(|| malformed(&folder, record.sequence))?;
+        apply(&mut types.borrow_mut(), group, record.body).ok_or_else(|| malformed(&dir, record.sequence))?;
     }
-    note_damages(damages, replay.report());
+    record_corruptions(corruptions, replay.report());
     Ok(())
 }
 
 /// Records the corruption found by a journal replay, skipping duplicates. Fields whose types were lost may be
 /// assigned different types from now on; stored values are unaffected.
-fn note_damages(damages: &Damages, report: &ReplayReport) {
-    let mut known = damages.borrow_mut();
-    for damage in &report.damages {
-        if known.len() < DAMAGES_MAX && !known.contains(damage) {
-            known.push(damage.clone());
+fn record_corruptions(corruptions: &CorruptionLog, report: &ReplayReport) {
+    let mut known = corruptions.borrow_mut();
+    for corruption in &report.corruptions {
+        if known.len() < CORRUPTIONS_MAX && !known.contains(corruption) {
+            known.push(corruption.clone());
         }
     }
 }
 
-fn malformed(folder: &str, sequence: u64) -> Error {
+fn malformed(dir: &str, sequence: u64) -> Error {
     let what = format!("record {sequence} is not a valid field type record");
-    Error::Corrupted { file: folder.to_owned(), offset: 0, what }
+    Error::Corrupted { file: dir.to_owned(), offset: 0, what }
 }
 
 fn definitions_to_bytes(definitions: &[FieldDefinition]) -> Vec<u8> {
@@ -201,9 +212,9 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
                     field: take_bytes(&mut record)?.to_vec(),
                 });
             }
-            types.learn(group, &definitions);
+            types.insert(group, &definitions);
         }
-        1 => types.forget_measurement(group, record),
+        1 => types.remove_measurement(group, record),
         _ => return None,
     }
     Some(())
@@ -222,21 +233,22 @@ mod tests {
     }
 
     #[test]
-    fn decisions_survive_a_power_cut_and_forgotten_measurements_stay_forgotten() {
+    fn assignments_and_removals_survive_power_loss() {
         block_on(async {
             let disk = SimDisk::new(7);
             let group = ShardGroupId(3);
-            let open = |disk: &SimDisk| Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
-            let registrar = open(&disk);
+            let open =
+                |disk: &SimDisk| FieldTypeAuthority::new(disk.clone(), Rc::default(), Rc::default(), 1);
+            let authority = open(&disk);
             let float = definition("m", "v", FieldType::Float);
             let other = definition("n", "v", FieldType::Integer);
-            registrar.register(group, &[float.clone(), other.clone()]).await.expect("types are registered");
+            authority.register(group, &[float.clone(), other.clone()]).await.expect("types are registered");
 
             let disk = disk.crash();
-            let registrar = open(&disk);
+            let authority = open(&disk);
             let late = definition("m", "v", FieldType::String);
-            assert_eq!(registrar.register(group, &[late]).await, Ok(vec![float.clone()]));
-            registrar.forget(group, b"m").await.expect("measurement is removed");
+            assert_eq!(authority.register(group, &[late]).await, Ok(vec![float.clone()]));
+            authority.remove_measurement(group, b"m").await.expect("measurement is removed");
 
             let disk = disk.crash();
             let types = RefCell::default();
@@ -247,29 +259,33 @@ mod tests {
     }
 
     #[test]
-    fn a_question_beside_a_decision_takes_nothing_from_it() {
+    fn concurrent_lookup_does_not_lose_assignments() {
         for seed in 0..200 {
             let disk = SimDisk::new(seed);
             disk.slow(20);
-            let registrar = Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
+            let authority = FieldTypeAuthority::new(disk.clone(), Rc::default(), Rc::default(), 1);
             // Look up either the same group, or another group whose journal evicts this one's.
-            let (group, asked_about) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
+            let (group, lookup_group) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
             let fields = ["a", "b", "c"].map(|field| definition("m", field, FieldType::Float));
-            let decisions = async {
+            let assignments = async {
                 for field in fields.chunks(1) {
-                    assert_eq!(registrar.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
+                    assert_eq!(authority.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
                 }
             };
-            let (known, ()) = block_on(zip(registrar.known(asked_about, Vec::new()), decisions));
+            let (known, ()) = block_on(zip(authority.existing_types(lookup_group, Vec::new()), assignments));
             assert_eq!(known, Ok(Vec::new()), "seed {seed}");
 
-            let registrar = Registrar::new(disk.crash(), Rc::default(), Rc::default(), 1);
-            assert_eq!(block_on(registrar.known(group, fields.to_vec())), Ok(fields.to_vec()), "seed {seed}");
+            let authority = FieldTypeAuthority::new(disk.crash(), Rc::default(), Rc::default(), 1);
+            assert_eq!(
+                block_on(authority.existing_types(group, fields.to_vec())),
+                Ok(fields.to_vec()),
+                "seed {seed}"
+            );
         }
     }
 
     #[test]
-    fn cut_or_changed_records_never_panic() {
+    fn truncated_or_corrupt_records_never_panic() {
         let bytes = definitions_to_bytes(&[definition("m", "field", FieldType::Boolean)]);
         for at in 0..bytes.len() {
             apply(&mut FieldTypes::new(), ShardGroupId(1), &bytes[..at]);

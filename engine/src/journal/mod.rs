@@ -23,9 +23,9 @@ mod tests;
 mod writer;
 
 pub use record::{RECORD_BYTES_MAX, RECORD_HEADER_BYTES, Record};
-pub use replay::{Damage, Progress, Replay, ReplayReport, Replayed};
+pub use replay::{Corruption, Progress, Replay, ReplayReport, ReplayedRecord};
 pub use segment::{SegmentId, remove_journal};
-pub use writer::{Appended, Journal};
+pub use writer::{Journal, RecordLocation};
 
 /// Sequence of the first record of a new journal.
 pub const FIRST_SEQUENCE: u64 = 1;
@@ -42,7 +42,7 @@ pub(crate) const QUARANTINE: &str = "quarantine";
 pub enum Compression {
     Never,
     /// Compresses while the ratio is at least [`record::RATIO_MIN`], and otherwise retries periodically.
-    WhenItPays,
+    Adaptive,
 }
 
 /// How a journal lays out its segments.

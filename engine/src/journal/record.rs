@@ -32,11 +32,11 @@ pub(super) const RATIO_MIN: f64 = 1.3;
 const COMPRESSED_BYTES_MIN: usize = 2 * BLOCK_BYTES;
 
 /// The number of bodies stored uncompressed after one that compressed poorly.
-const UNTRIED_BODIES: u32 = 255;
+const COMPRESSION_BACKOFF_BODIES: u32 = 255;
 
 const MAGIC: u32 = 0x524a_4d54;
 const FLAG_LZ4: u32 = 1;
-const FLAG_MARK: u32 = 2;
+const FLAG_MARKER: u32 = 2;
 
 /// A record under construction. The body is written in place, after space reserved for the header.
 pub struct Record {
@@ -51,12 +51,12 @@ impl Default for Record {
 
 impl Record {
     pub fn new() -> Self {
-        Self::with_room(0)
+        Self::with_capacity(0)
     }
 
     /// Creates an empty record that can hold `body_bytes` without reallocating.
-    pub fn with_room(body_bytes: usize) -> Self {
-        let mut buffer = AlignedBuffer::with_room(RECORD_HEADER_BYTES + body_bytes);
+    pub fn with_capacity(body_bytes: usize) -> Self {
+        let mut buffer = AlignedBuffer::with_capacity(RECORD_HEADER_BYTES + body_bytes);
         buffer.resize(RECORD_HEADER_BYTES);
         Self { buffer }
     }
@@ -79,7 +79,7 @@ impl Record {
 }
 
 /// An encoded record. Its size on disk is known, but it has no position yet.
-pub(super) struct Packed {
+pub(super) struct EncodedRecord {
     buffer: AlignedBuffer,
     raw_len: u32,
     flags: u32,
@@ -87,65 +87,65 @@ pub(super) struct Packed {
 
 /// A record's position in the journal, and the highest durable sequence when it is written.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct RecordPosition {
     pub sequence: u64,
     pub epoch: u64,
-    pub durable: u64,
+    pub durable_sequence: u64,
 }
 
 /// Encodes records, compressing their bodies while the ratio is good enough.
-pub(super) struct Packer {
+pub(super) struct RecordEncoder {
     compression: Compression,
-    untried: u32,
+    backoff_remaining: u32,
     scratch: AlignedBuffer,
 }
 
-impl Packer {
+impl RecordEncoder {
     pub(super) fn new(compression: Compression) -> Self {
-        Self { compression, untried: 0, scratch: AlignedBuffer::new() }
+        Self { compression, backoff_remaining: 0, scratch: AlignedBuffer::new() }
     }
 
-    pub(super) fn pack(&mut self, record: Record) -> Result<Packed> {
+    pub(super) fn encode(&mut self, record: Record) -> Result<EncodedRecord> {
         let raw_len = record.body_len();
         if raw_len > RECORD_BYTES_MAX {
             let (wanted, max) = (raw_len as u64, RECORD_BYTES_MAX as u64);
-            return Err(Error::Limit { name: "journal record".into(), wanted, max });
+            return Err(Error::Limit { name: "journal record".into(), requested: wanted, max });
         }
         let raw_len = raw_len as u32;
-        let mut packed = Packed { buffer: record.buffer, raw_len, flags: 0 };
-        if self.compression == Compression::WhenItPays && raw_len as usize >= COMPRESSED_BYTES_MIN {
-            match self.untried {
-                0 => self.compress(&mut packed),
-                _ => self.untried -= 1,
+        let mut encoded = EncodedRecord { buffer: record.buffer, raw_len, flags: 0 };
+        if self.compression == Compression::Adaptive && raw_len as usize >= COMPRESSED_BYTES_MIN {
+            match self.backoff_remaining {
+                0 => self.compress(&mut encoded),
+                _ => self.backoff_remaining -= 1,
             }
         }
-        Ok(packed)
+        Ok(encoded)
     }
 
-    fn compress(&mut self, packed: &mut Packed) {
-        let raw = &packed.buffer.as_slice()[RECORD_HEADER_BYTES..];
-        let room = lz4_flex::block::get_maximum_output_size(raw.len());
-        self.scratch.resize(RECORD_HEADER_BYTES + room);
+    fn compress(&mut self, encoded: &mut EncodedRecord) {
+        let raw = &encoded.buffer.as_slice()[RECORD_HEADER_BYTES..];
+        let max_len = lz4_flex::block::get_maximum_output_size(raw.len());
+        self.scratch.resize(RECORD_HEADER_BYTES + max_len);
         let output = &mut self.scratch.as_mut_slice()[RECORD_HEADER_BYTES..];
         match lz4_flex::block::compress_into(raw, output) {
             Ok(length) if raw.len() as f64 >= length as f64 * RATIO_MIN => {
                 self.scratch.resize(RECORD_HEADER_BYTES + length);
-                std::mem::swap(&mut self.scratch, &mut packed.buffer);
-                packed.flags |= FLAG_LZ4;
+                std::mem::swap(&mut self.scratch, &mut encoded.buffer);
+                encoded.flags |= FLAG_LZ4;
             }
-            _ => self.untried = UNTRIED_BODIES,
+            _ => self.backoff_remaining = COMPRESSION_BACKOFF_BODIES,
         }
     }
 }
 
-impl Packed {
+impl EncodedRecord {
     /// Creates an empty marker record, whose presence proves that all earlier records are durable.
-    pub(super) fn mark() -> Self {
-        Self { buffer: Record::new().buffer, raw_len: 0, flags: FLAG_MARK }
+    pub(super) fn marker() -> Self {
+        Self { buffer: Record::new().buffer, raw_len: 0, flags: FLAG_MARKER }
     }
 
-    pub(super) fn is_mark(&self) -> bool {
-        self.flags & FLAG_MARK != 0
+    pub(super) fn is_marker(&self) -> bool {
+        self.flags & FLAG_MARKER != 0
     }
 
     /// Returns the record's size on disk.
@@ -154,19 +154,19 @@ impl Packed {
     }
 
     /// Fills in the header and padding, and returns the bytes to write.
-    pub(super) fn seal(mut self, place: Place) -> AlignedBuffer {
+    pub(super) fn seal(mut self, position: RecordPosition) -> AlignedBuffer {
         let stored = &self.buffer.as_slice()[RECORD_HEADER_BYTES..];
-        let (stored_len, body_crc) = (stored.len() as u32, checksum::of(stored));
+        let (stored_len, body_crc) = (stored.len() as u32, checksum::compute(stored));
         let mut header = [0; RECORD_HEADER_BYTES];
         header[8..12].copy_from_slice(&body_crc.to_le_bytes());
         header[12..16].copy_from_slice(&stored_len.to_le_bytes());
         header[16..20].copy_from_slice(&self.raw_len.to_le_bytes());
         header[20..24].copy_from_slice(&self.flags.to_le_bytes());
-        header[24..32].copy_from_slice(&place.sequence.to_le_bytes());
-        header[32..40].copy_from_slice(&place.epoch.to_le_bytes());
-        header[40..48].copy_from_slice(&place.durable.to_le_bytes());
+        header[24..32].copy_from_slice(&position.sequence.to_le_bytes());
+        header[32..40].copy_from_slice(&position.epoch.to_le_bytes());
+        header[40..48].copy_from_slice(&position.durable_sequence.to_le_bytes());
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        let header_crc = checksum::of(&header[8..]);
+        let header_crc = checksum::compute(&header[8..]);
         header[4..8].copy_from_slice(&header_crc.to_le_bytes());
         self.buffer.as_mut_slice()[..RECORD_HEADER_BYTES].copy_from_slice(&header);
         self.buffer.pad();
@@ -178,7 +178,7 @@ impl Packed {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
     pub sequence: u64,
-    pub durable: u64,
+    pub durable_sequence: u64,
     body_crc: u32,
     stored_len: u32,
     raw_len: u32,
@@ -192,12 +192,12 @@ impl Header {
         if u32_at(header, 0) != MAGIC || u64_at(header, 32) != epoch {
             return None;
         }
-        if !checksum::is(&header[8..], u32_at(header, 4)) {
+        if !checksum::verify(&header[8..], u32_at(header, 4)) {
             return None;
         }
         let header = Self {
             sequence: u64_at(header, 24),
-            durable: u64_at(header, 40),
+            durable_sequence: u64_at(header, 40),
             body_crc: u32_at(header, 8),
             stored_len: u32_at(header, 12),
             raw_len: u32_at(header, 16),
@@ -208,8 +208,8 @@ impl Header {
         (lengths_are_sane && header.sequence > 0).then_some(header)
     }
 
-    pub(super) fn is_mark(&self) -> bool {
-        self.flags & FLAG_MARK != 0
+    pub(super) fn is_marker(&self) -> bool {
+        self.flags & FLAG_MARKER != 0
     }
 
     /// Returns the whole record's size on disk.
@@ -228,7 +228,7 @@ impl Header {
         let start = at + RECORD_HEADER_BYTES;
         let range = start..start + self.stored_len as usize;
         let stored = bytes.get(range.clone()).ok_or("record extends past the end of the file")?;
-        if !checksum::is(stored, self.body_crc) {
+        if !checksum::verify(stored, self.body_crc) {
             return Err("record body checksum mismatch");
         }
         if self.flags & FLAG_LZ4 == 0 {
@@ -243,19 +243,19 @@ impl Header {
     }
 
     /// Returns whether the body is complete and matches its checksum, without decompressing it.
-    pub(super) fn body_is_sound(&self, bytes: &[u8], at: usize) -> bool {
+    pub(super) fn body_is_valid(&self, bytes: &[u8], at: usize) -> bool {
         let start = at + RECORD_HEADER_BYTES;
         let stored = bytes.get(start..start + self.stored_len as usize);
-        stored.is_some_and(|stored| checksum::is(stored, self.body_crc))
+        stored.is_some_and(|stored| checksum::verify(stored, self.body_crc))
     }
 }
 
 /// Returns whether a record of this epoch appears to start at `at`, even if one header field is corrupt.
-pub(super) fn looks_begun(bytes: &[u8], at: usize, epoch: u64) -> bool {
+pub(super) fn looks_like_record_start(bytes: &[u8], at: usize, epoch: u64) -> bool {
     let Some(header) = bytes.get(at..at.saturating_add(RECORD_HEADER_BYTES)) else {
         return false;
     };
-    match checksum::is(&header[8..], u32_at(header, 4)) {
+    match checksum::verify(&header[8..], u32_at(header, 4)) {
         true => u64_at(header, 32) == epoch,
         false => u32_at(header, 0) == MAGIC,
     }

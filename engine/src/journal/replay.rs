@@ -16,31 +16,31 @@ use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use super::record::{Header, RECORD_HEADER_BYTES, looks_begun};
-use super::segment::{Name, Segment, SegmentId, parse_name, segment_name};
-use super::writer::{Journal, Opened};
+use super::record::{Header, RECORD_HEADER_BYTES, looks_like_record_start};
+use super::segment::{FileKind, Segment, SegmentId, parse_name, segment_name};
+use super::writer::{Journal, RecoveredState};
 use super::{FIRST_SEQUENCE, JournalOptions};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 
 /// The read size used after reading a whole segment fails. It bounds the data lost to one bad sector.
-const PIECE_BYTES: usize = 64 * 1024;
+const FALLBACK_READ_BYTES: usize = 64 * 1024;
 
 /// The number of segments prefetched while the current one is applied. Loading a segment takes about ten
 /// steps and advances one step per applied record, and a segment may not have more records than that.
-const SEGMENTS_AHEAD: usize = 2;
+const PREFETCH_SEGMENTS: usize = 2;
 
 /// The most corruptions reported individually. Further ones are only counted.
-const DAMAGES_MAX: usize = 1024;
+const CORRUPTIONS_MAX: usize = 1024;
 
 /// A corrupt region of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     pub file: String,
     pub offset: u64,
     /// The sequences of the lost records. Empty if no record is known to be lost.
     pub sequences: Range<u64>,
-    pub what: String,
+    pub reason: String,
 }
 
 /// The progress of a replay.
@@ -54,18 +54,18 @@ pub struct Progress {
 /// A summary of a replay, including any corruption that it found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayReport {
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     /// The number of corruptions omitted from `corruptions`.
-    pub damages_unlisted: u64,
+    pub corruptions_unlisted: u64,
     /// The file and offset of a torn final record, left by a crash during an unacknowledged write.
-    pub torn: Option<(String, u64)>,
+    pub torn_tail: Option<(String, u64)>,
     pub records: u64,
     pub segments: usize,
 }
 
 /// A record returned by replay.
 #[derive(Debug)]
-pub struct Replayed<'a> {
+pub struct ReplayedRecord<'a> {
     pub sequence: u64,
     pub segment: SegmentId,
     pub body: &'a [u8],
@@ -74,7 +74,7 @@ pub struct Replayed<'a> {
 /// A journal reader. It modifies nothing on disk until [`Replay::finish`].
 pub struct Replay<D: Disk> {
     disk: D,
-    folder: String,
+    dir: String,
     options: JournalOptions,
     segments: Vec<Segment>,
     /// Files that [`Replay::finish`] removes.
@@ -85,19 +85,19 @@ pub struct Replay<D: Disk> {
     epoch_max: u64,
     /// The index of the segment being read.
     position: usize,
-    loaded: Option<Loaded>,
+    loaded: Option<LoadedSegment>,
     /// The following segments, which load while records are applied so that I/O overlaps with CPU work.
-    ahead: VecDeque<Ahead>,
-    expected: u64,
+    prefetches: VecDeque<Prefetch>,
+    expected_sequence: u64,
     /// The offset at which appends can resume in the last segment, if they can.
-    continued_at: Option<u64>,
+    resume_offset: Option<u64>,
     body: Vec<u8>,
     bytes_read: u64,
     report: ReplayReport,
 }
 
 /// A segment that has been read into memory.
-struct Loaded {
+struct LoadedSegment {
     bytes: Vec<u8>,
     unreadable: Vec<Range<usize>>,
     at: usize,
@@ -105,13 +105,13 @@ struct Loaded {
 }
 
 /// A segment being prefetched. It makes progress when polled, which happens once per record.
-enum Ahead {
-    Loading(Pin<Box<dyn Future<Output = Result<Loaded>>>>),
-    Done(Result<Loaded>),
+enum Prefetch {
+    Loading(Pin<Box<dyn Future<Output = Result<LoadedSegment>>>>),
+    Done(Result<LoadedSegment>),
 }
 
-impl Ahead {
-    fn go_on(&mut self, context: &mut Context<'_>) {
+impl Prefetch {
+    fn advance(&mut self, context: &mut Context<'_>) {
         if let Self::Loading(loading) = self
             && let Poll::Ready(loaded) = loading.as_mut().poll(context)
         {
@@ -125,7 +125,7 @@ enum Step {
     /// `Replay::body`.
     Record {
         sequence: u64,
-        is_mark: bool,
+        is_marker: bool,
         stored: Option<Range<usize>>,
     },
     End,
@@ -133,10 +133,10 @@ enum Step {
 
 impl<D: Disk> Replay<D> {
     /// Lists the journal's files. A missing directory is treated as an empty journal.
-    pub async fn open(disk: D, folder: &str, options: JournalOptions) -> Result<Self> {
+    pub async fn open(disk: D, dir: &str, options: JournalOptions) -> Result<Self> {
         let mut replay = Self {
             disk,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             options,
             segments: Vec::new(),
             leftovers: Vec::new(),
@@ -145,21 +145,21 @@ impl<D: Disk> Replay<D> {
             epoch_max: 0,
             position: 0,
             loaded: None,
-            ahead: VecDeque::new(),
-            expected: FIRST_SEQUENCE,
-            continued_at: None,
+            prefetches: VecDeque::new(),
+            expected_sequence: FIRST_SEQUENCE,
+            resume_offset: None,
             body: Vec::new(),
             bytes_read: 0,
             report: ReplayReport::default(),
         };
-        replay.read_names().await?;
+        replay.scan_dir().await?;
         Ok(replay)
     }
 
-    async fn read_names(&mut self) -> Result<()> {
-        for entry in self.disk.list(&self.folder).await?.into_iter().filter(|entry| !entry.is_dir) {
+    async fn scan_dir(&mut self) -> Result<()> {
+        for entry in self.disk.list(&self.dir).await?.into_iter().filter(|entry| !entry.is_dir) {
             match parse_name(&entry.name) {
-                Name::Segment { id, is_snapshot } => {
+                FileKind::Segment { id, is_snapshot } => {
                     self.epoch_max = self.epoch_max.max(id.epoch);
                     let file_bytes = entry.length;
                     self.segments.push(Segment {
@@ -167,21 +167,21 @@ impl<D: Disk> Replay<D> {
                         is_snapshot,
                         used_bytes: 0,
                         file_bytes,
-                        is_damaged: false,
+                        is_corrupt: false,
                         is_recyclable: self.options.is_preallocated
                             && !is_snapshot
                             && file_bytes == self.options.segment_bytes,
                     });
                 }
-                Name::Spare { epoch } => {
+                FileKind::Spare { epoch } => {
                     self.epoch_max = self.epoch_max.max(epoch);
                     match entry.length == self.options.segment_bytes && self.options.is_preallocated {
                         true => self.spares.push(epoch),
                         false => self.leftovers.push(entry.name),
                     }
                 }
-                Name::Temporary => self.leftovers.push(entry.name),
-                Name::Foreign => {}
+                FileKind::Temporary => self.leftovers.push(entry.name),
+                FileKind::Foreign => {}
             }
         }
         self.segments.sort_by_key(|segment| segment.id);
@@ -189,20 +189,22 @@ impl<D: Disk> Replay<D> {
             self.superseded = self.segments.drain(..newest).collect();
         }
         if let Some(oldest) = self.segments.first() {
-            self.expected = oldest.id.first;
+            self.expected_sequence = oldest.id.first_sequence;
         }
         self.report.segments = self.segments.len();
         Ok(())
     }
 
     /// Restricts replay to the segments that contain `sequences`. Must be called before [`Replay::next`].
-    pub fn keep_only(&mut self, sequences: RangeInclusive<u64>) {
-        let begun_by = |sequence: u64| self.segments.partition_point(|segment| segment.id.first <= sequence);
-        let (first, last) = (begun_by(*sequences.start()).saturating_sub(1), begun_by(*sequences.end()));
+    pub fn restrict_to(&mut self, sequences: RangeInclusive<u64>) {
+        let count_starting_by =
+            |sequence: u64| self.segments.partition_point(|segment| segment.id.first_sequence <= sequence);
+        let (first, last) =
+            (count_starting_by(*sequences.start()).saturating_sub(1), count_starting_by(*sequences.end()));
         self.segments.truncate(last);
         self.segments.drain(..first.min(last));
         if let Some(oldest) = self.segments.first() {
-            self.expected = oldest.id.first;
+            self.expected_sequence = oldest.id.first_sequence;
         }
     }
 
@@ -218,7 +220,7 @@ impl<D: Disk> Replay<D> {
     }
 
     /// Returns the next record, or `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Replayed<'_>>> {
+    pub async fn next(&mut self) -> Result<Option<ReplayedRecord<'_>>> {
         loop {
             let Some(segment) = self.segments.get(self.position).copied() else {
                 return Ok(None);
@@ -230,13 +232,13 @@ impl<D: Disk> Replay<D> {
             }
             self.read_ahead().await;
             match self.step(&segment) {
-                Step::Record { is_mark: true, .. } => {}
+                Step::Record { is_marker: true, .. } => {}
                 Step::Record { sequence, stored, .. } => {
                     self.report.records += 1;
                     let in_segment =
                         self.loaded.as_ref().zip(stored).and_then(|(loaded, range)| loaded.bytes.get(range));
                     let body = in_segment.unwrap_or(&self.body);
-                    return Ok(Some(Replayed { sequence, segment: segment.id, body }));
+                    return Ok(Some(ReplayedRecord { sequence, segment: segment.id, body }));
                 }
                 Step::End => self.end_segment(&segment),
             }
@@ -244,16 +246,17 @@ impl<D: Disk> Replay<D> {
     }
 
     /// Waits for the current segment to load, and prefetches the following ones concurrently.
-    async fn load(&mut self) -> Result<Loaded> {
-        let begun = self.position + self.ahead.len();
-        for segment in self.segments.iter().take(self.position + 1 + SEGMENTS_AHEAD).skip(begun) {
-            let path = format!("{}/{}", self.folder, segment.name());
-            self.ahead.push_back(Ahead::Loading(Box::pin(load(self.disk.clone(), path))));
+    async fn load(&mut self) -> Result<LoadedSegment> {
+        let first_unstarted = self.position + self.prefetches.len();
+        for segment in self.segments.iter().take(self.position + 1 + PREFETCH_SEGMENTS).skip(first_unstarted)
+        {
+            let path = format!("{}/{}", self.dir, segment.name());
+            self.prefetches.push_back(Prefetch::Loading(Box::pin(load(self.disk.clone(), path))));
         }
         let loaded = poll_fn(|context| {
-            self.ahead.iter_mut().for_each(|ahead| ahead.go_on(context));
-            if matches!(self.ahead.front(), Some(Ahead::Done(_)))
-                && let Some(Ahead::Done(loaded)) = self.ahead.pop_front()
+            self.prefetches.iter_mut().for_each(|prefetch| prefetch.advance(context));
+            if matches!(self.prefetches.front(), Some(Prefetch::Done(_)))
+                && let Some(Prefetch::Done(loaded)) = self.prefetches.pop_front()
             {
                 return Poll::Ready(loaded);
             }
@@ -262,7 +265,7 @@ impl<D: Disk> Replay<D> {
         .await;
         if loaded.is_err() {
             // A retry must load this segment again, not the next one.
-            self.ahead.clear();
+            self.prefetches.clear();
         }
         loaded
     }
@@ -270,7 +273,7 @@ impl<D: Disk> Replay<D> {
     /// Advances the prefetches without waiting for them.
     async fn read_ahead(&mut self) {
         poll_fn(|context| {
-            self.ahead.iter_mut().for_each(|ahead| ahead.go_on(context));
+            self.prefetches.iter_mut().for_each(|prefetch| prefetch.advance(context));
             Poll::Ready(())
         })
         .await;
@@ -293,41 +296,45 @@ impl<D: Disk> Replay<D> {
     ///
     /// `highest_used` is the highest sequence known to have been assigned, or 0 if unknown. Sequences up to
     /// it are never reused, even if their records are lost.
-    pub async fn finish(mut self, known: u64) -> Result<(Journal<D>, ReplayReport)> {
+    pub async fn finish(mut self, highest_used: u64) -> Result<(Journal<D>, ReplayReport)> {
         while self.next().await?.is_some() {}
-        if self.expected <= known {
-            let lost = self.expected..known + 1;
-            self.expected = lost.end;
+        if self.expected_sequence <= highest_used {
+            let lost = self.expected_sequence..highest_used + 1;
+            self.expected_sequence = lost.end;
             // An empty directory has no segment to report as corrupt. The first segment's name will record
             // the sequence.
             if !self.segments.is_empty() {
                 self.position -= 1;
-                self.damaged(0, lost, "previously written records are missing from the end of the journal");
-                self.continued_at = None;
+                self.record_corruption(
+                    0,
+                    lost,
+                    "previously written records are missing from the end of the journal",
+                );
+                self.resume_offset = None;
             }
         }
-        self.disk.create_dir_all(&self.folder).await?;
+        self.disk.create_dir_all(&self.dir).await?;
         if !self.leftovers.is_empty() {
             for name in &self.leftovers {
-                ignore_failed_removal(self.disk.remove_file(&format!("{}/{name}", self.folder)).await)?;
+                ignore_failed_removal(self.disk.remove_file(&format!("{}/{name}", self.dir)).await)?;
             }
-            self.disk.sync_dir(&self.folder).await?;
+            self.disk.sync_dir(&self.dir).await?;
         }
-        let opened = Opened {
+        let opened = RecoveredState {
             segments: self.segments,
             superseded: self.superseded,
             spares: self.spares,
             next_epoch: self.epoch_max + 1,
-            next_sequence: self.expected,
-            continued_at: self.continued_at,
+            next_sequence: self.expected_sequence,
+            resume_offset: self.resume_offset,
         };
-        let journal = Journal::new(self.disk, self.folder, self.options, opened).await?;
+        let journal = Journal::new(self.disk, self.dir, self.options, opened).await?;
         Ok((journal, self.report))
     }
 
     /// Returns the first sequence of the next segment.
     fn sequence_end(&self) -> u64 {
-        self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first)
+        self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first_sequence)
     }
 
     fn step(&mut self, segment: &Segment) -> Step {
@@ -337,110 +344,121 @@ impl<D: Disk> Replay<D> {
             let Some(loaded) = &mut self.loaded else {
                 return Step::End;
             };
-            if self.expected >= sequence_end {
+            if self.expected_sequence >= sequence_end {
                 return Step::End;
             }
-            let mut what = "expected record not found";
+            let mut reason = "expected record not found";
             if let Some(header) = Header::read(&loaded.bytes, loaded.at, epoch)
-                && header.sequence == self.expected
+                && header.sequence == self.expected_sequence
             {
                 match header.read_body(&loaded.bytes, loaded.at, &mut self.body) {
                     Ok(stored) => {
                         loaded.at += header.padded_len();
                         loaded.records += 1;
-                        self.expected += 1;
-                        return Step::Record { sequence: header.sequence, is_mark: header.is_mark(), stored };
+                        self.expected_sequence += 1;
+                        return Step::Record {
+                            sequence: header.sequence,
+                            is_marker: header.is_marker(),
+                            stored,
+                        };
                     }
-                    Err(why) => what = why,
+                    Err(error) => reason = error,
                 }
             }
-            let Some((found, header)) = loaded.find_behind_hole(epoch, self.expected, sequence_end) else {
+            let Some((found, header)) =
+                loaded.find_record_after_hole(epoch, self.expected_sequence, sequence_end)
+            else {
                 return Step::End;
             };
             let hole_at = std::mem::replace(&mut loaded.at, found);
-            let lost = self.expected..header.sequence;
-            self.expected = header.sequence;
-            self.damaged(hole_at, lost, what);
+            let lost = self.expected_sequence..header.sequence;
+            self.expected_sequence = header.sequence;
+            self.record_corruption(hole_at, lost, reason);
         }
     }
 
     fn end_segment(&mut self, segment: &Segment) {
         let sequence_end = self.sequence_end();
         let Some(loaded) = self.loaded.take() else { return };
-        let Loaded { bytes, unreadable, at, records } = loaded;
+        let LoadedSegment { bytes, unreadable, at, records } = loaded;
         self.segments[self.position].used_bytes = at as u64;
         let is_last = self.position + 1 == self.segments.len();
         let unreadable_blocks: usize =
             unreadable.iter().filter(|range| range.end > at).map(|range| range.len() / BLOCK_BYTES).sum();
         if !is_last {
-            if self.expected < sequence_end {
-                let lost = self.expected..sequence_end;
-                self.damaged(at, lost, "records are missing from the end of a sealed segment");
-                self.expected = sequence_end;
+            if self.expected_sequence < sequence_end {
+                let lost = self.expected_sequence..sequence_end;
+                self.record_corruption(at, lost, "records are missing from the end of a sealed segment");
+                self.expected_sequence = sequence_end;
             }
         } else if unreadable_blocks > 0 {
             // Skip their sequences, so that the records are valid again if they become readable.
-            let lost = self.expected..self.expected + unreadable_blocks.max(1) as u64;
-            self.expected = lost.end;
-            self.damaged(at, lost, "failed to read the data from disk");
+            let lost = self.expected_sequence..self.expected_sequence + unreadable_blocks.max(1) as u64;
+            self.expected_sequence = lost.end;
+            self.record_corruption(at, lost, "failed to read the data from disk");
         } else if segment.is_snapshot && records == 0 {
-            let lost = self.expected..self.expected + 1;
-            self.expected = lost.end;
-            self.damaged(at, lost, "snapshot contains no records");
+            let lost = self.expected_sequence..self.expected_sequence + 1;
+            self.expected_sequence = lost.end;
+            self.record_corruption(at, lost, "snapshot contains no records");
         } else {
             // A growing segment is never recycled and is written in whole blocks, so any trailing data is a
             // torn write.
-            let is_strange = !self.options.is_preallocated
+            let has_trailing_data = !self.options.is_preallocated
                 && (!bytes.len().is_multiple_of(BLOCK_BYTES)
                     || bytes.get(at..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)));
-            let is_begun = is_strange || looks_begun(&bytes, at, segment.id.epoch);
-            if is_begun {
-                self.report.torn = Some((self.path_of(segment.id, segment.is_snapshot), at as u64));
+            let is_torn = has_trailing_data || looks_like_record_start(&bytes, at, segment.id.epoch);
+            if is_torn {
+                self.report.torn_tail = Some((self.path_of(segment.id, segment.is_snapshot), at as u64));
             }
-            let is_untouched = at == 0 && segment.is_recyclable && !is_begun;
-            let is_whole = !self.options.is_preallocated && at == bytes.len();
-            if (is_untouched || is_whole) && !self.segments[self.position].is_damaged {
-                self.continued_at = Some(at as u64);
+            let is_untouched = at == 0 && segment.is_recyclable && !is_torn;
+            let ends_cleanly = !self.options.is_preallocated && at == bytes.len();
+            if (is_untouched || ends_cleanly) && !self.segments[self.position].is_corrupt {
+                self.resume_offset = Some(at as u64);
             }
         }
         self.position += 1;
     }
 
-    fn damaged(&mut self, offset: usize, sequences: Range<u64>, what: &str) {
+    fn record_corruption(&mut self, offset: usize, sequences: Range<u64>, reason: &str) {
         let segment = &mut self.segments[self.position];
-        segment.is_damaged = true;
+        segment.is_corrupt = true;
         let (id, is_snapshot) = (segment.id, segment.is_snapshot);
-        if self.report.damages.len() == DAMAGES_MAX {
-            self.report.damages_unlisted += 1;
+        if self.report.corruptions.len() == CORRUPTIONS_MAX {
+            self.report.corruptions_unlisted += 1;
             return;
         }
         let file = self.path_of(id, is_snapshot);
-        self.report.damages.push(Damage { file, offset: offset as u64, sequences, what: what.to_owned() });
+        self.report.corruptions.push(Corruption {
+            file,
+            offset: offset as u64,
+            sequences,
+            reason: reason.to_owned(),
+        });
     }
 
     fn path_of(&self, id: SegmentId, is_snapshot: bool) -> String {
-        format!("{}/{}", self.folder, segment_name(id, is_snapshot))
+        format!("{}/{}", self.dir, segment_name(id, is_snapshot))
     }
 }
 
 /// Reads a whole segment. After an I/O error, retries in smaller chunks.
-async fn load<D: Disk>(disk: D, path: String) -> Result<Loaded> {
+async fn load<D: Disk>(disk: D, path: String) -> Result<LoadedSegment> {
     let file = disk.open(&path, OpenMode::Read).await?;
     let length = file.length().await? as usize;
     let mut unreadable = Vec::new();
     let bytes = match file.read_at(0, length).await {
         Ok(bytes) => bytes,
-        Err(Error::Io { .. }) => read_in_pieces(&file, length, &mut unreadable).await?,
+        Err(Error::Io { .. }) => read_in_chunks(&file, length, &mut unreadable).await?,
         Err(error) => return Err(error),
     };
     // A killed process's last write may be readable but not durable. Sync it before relying on its records.
     file.sync().await?;
     file.close().await?;
-    Ok(Loaded { bytes, unreadable, at: 0, records: 0 })
+    Ok(LoadedSegment { bytes, unreadable, at: 0, records: 0 })
 }
 
 /// Reads up to `length` bytes. Unreadable chunks are zero-filled and added to `unreadable`.
-async fn read_in_pieces<F: DiskFile>(
+async fn read_in_chunks<F: DiskFile>(
     file: &F,
     length: usize,
     unreadable: &mut Vec<Range<usize>>,
@@ -448,7 +466,7 @@ async fn read_in_pieces<F: DiskFile>(
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
         let at = bytes.len();
-        let wanted = PIECE_BYTES.min(length - at);
+        let wanted = FALLBACK_READ_BYTES.min(length - at);
         match file.read_at(at as u64, wanted).await {
             Ok(read) if read.is_empty() => break,
             Ok(read) => bytes.extend_from_slice(&read),
@@ -462,18 +480,24 @@ async fn read_in_pieces<F: DiskFile>(
     Ok(bytes)
 }
 
-impl Loaded {
+impl LoadedSegment {
     /// Finds a valid record, at or after the current offset, that proves that `expected` was durable.
-    fn find_behind_hole(&self, epoch: u64, expected: u64, sequence_end: u64) -> Option<(usize, Header)> {
+    fn find_record_after_hole(
+        &self,
+        epoch: u64,
+        expected: u64,
+        sequence_end: u64,
+    ) -> Option<(usize, Header)> {
         let mut at = self.at;
         while at + RECORD_HEADER_BYTES <= self.bytes.len() {
             let Some(header) = Header::read(&self.bytes, at, epoch) else {
                 at += BLOCK_BYTES;
                 continue;
             };
-            let proves =
-                header.durable >= expected && header.sequence > expected && header.sequence < sequence_end;
-            if proves && header.body_is_sound(&self.bytes, at) {
+            let proves_durable = header.durable_sequence >= expected
+                && header.sequence > expected
+                && header.sequence < sequence_end;
+            if proves_durable && header.body_is_valid(&self.bytes, at) {
                 return Some((at, header));
             }
             // Skip the whole body, so that its contents are never mistaken for a record.

@@ -10,14 +10,14 @@
 //! Any other file, and any directory, is foreign and is left alone.
 
 use super::QUARANTINE;
-use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, Removed, remove_own_files};
+use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, RemovalOutcome, remove_own_files};
 use crate::error::Result;
 
 /// Identifies a segment by its epoch and the sequence of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId {
     pub epoch: u64,
-    pub first: u64,
+    pub first_sequence: u64,
 }
 
 /// The in-memory metadata of a segment.
@@ -29,7 +29,7 @@ pub(super) struct Segment {
     pub used_bytes: u64,
     /// Length of the file.
     pub file_bytes: u64,
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
     /// Whether the file can be reused: it has the standard length, and no write to it can be in flight.
     pub is_recyclable: bool,
 }
@@ -42,7 +42,7 @@ impl Segment {
 
 /// A parsed file name from a journal's directory.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Name {
+pub(super) enum FileKind {
     Segment { id: SegmentId, is_snapshot: bool },
     Spare { epoch: u64 },
     Temporary,
@@ -51,46 +51,49 @@ pub(super) enum Name {
 
 pub(super) fn segment_name(id: SegmentId, is_snapshot: bool) -> String {
     let extension = if is_snapshot { "snap" } else { "seg" };
-    format!("{:016x}-{:016x}.{extension}", id.epoch, id.first)
+    format!("{:016x}-{:016x}.{extension}", id.epoch, id.first_sequence)
 }
 
 pub(super) fn spare_name(epoch: u64) -> String {
     format!("{epoch:016x}.spare")
 }
 
-pub(super) fn parse_name(name: &str) -> Name {
+pub(super) fn parse_name(name: &str) -> FileKind {
     let Some((stem, extension)) = name.rsplit_once('.') else {
-        return Name::Foreign;
+        return FileKind::Foreign;
     };
     match extension {
-        "tmp" if matches!(stem, "new" | "spare" | "snapshot") => Name::Temporary,
-        "spare" => hex(stem).map_or(Name::Foreign, |epoch| Name::Spare { epoch }),
+        "tmp" if matches!(stem, "new" | "spare" | "snapshot") => FileKind::Temporary,
+        "spare" => parse_hex(stem).map_or(FileKind::Foreign, |epoch| FileKind::Spare { epoch }),
         "seg" | "snap" => {
-            let numbers = stem.split_once('-').and_then(|(epoch, first)| Some((hex(epoch)?, hex(first)?)));
+            let numbers =
+                stem.split_once('-').and_then(|(epoch, first)| Some((parse_hex(epoch)?, parse_hex(first)?)));
             let is_snapshot = extension == "snap";
             match numbers {
-                Some((epoch, first)) => Name::Segment { id: SegmentId { epoch, first }, is_snapshot },
-                None => Name::Foreign,
+                Some((epoch, first)) => {
+                    FileKind::Segment { id: SegmentId { epoch, first_sequence: first }, is_snapshot }
+                }
+                None => FileKind::Foreign,
             }
         }
-        _ => Name::Foreign,
+        _ => FileKind::Foreign,
     }
 }
 
 fn is_journal_file(name: &str) -> bool {
-    parse_name(name) != Name::Foreign
+    parse_name(name) != FileKind::Foreign
 }
 
 /// Removes a closed journal and its quarantined segments. Foreign files are left in place.
-pub async fn remove_journal<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
-    remove_own_files(disk, &format!("{folder}/{QUARANTINE}"), is_journal_file).await?;
-    remove_own_files(disk, folder, is_journal_file).await
+pub async fn remove_journal<D: Disk>(disk: &D, dir: &str) -> Result<RemovalOutcome> {
+    remove_own_files(disk, &format!("{dir}/{QUARANTINE}"), is_journal_file).await?;
+    remove_own_files(disk, dir, is_journal_file).await
 }
 
 /// Parses exactly 16 lowercase hex digits, so that each name has only one valid spelling.
-fn hex(text: &str) -> Option<u64> {
-    let is_ours = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    if is_ours { u64::from_str_radix(text, 16).ok() } else { None }
+fn parse_hex(text: &str) -> Option<u64> {
+    let is_canonical = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    if is_canonical { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
 /// The write size for zeroing: large enough for full disk throughput, small enough not to starve other I/O.
@@ -117,16 +120,18 @@ async fn write_zeros_to<F: DiskFile>(file: &F, length: u64) -> Result<()> {
 }
 
 /// Moves a corrupt segment to the quarantine directory, deleting the oldest ones beyond the limit.
-pub(super) async fn quarantine<D: Disk>(disk: &D, folder: &str, name: &str) -> Result<()> {
-    let aside = format!("{folder}/{QUARANTINE}");
-    disk.create_dir_all(&aside).await?;
-    let mut kept = disk.list(&aside).await?;
-    kept.retain(|entry| !entry.is_dir && is_journal_file(&entry.name));
-    for old in kept.iter().take((kept.len() + 1).saturating_sub(super::QUARANTINED_SEGMENTS_MAX)) {
-        disk.remove_file(&format!("{aside}/{}", old.name)).await?;
+pub(super) async fn quarantine<D: Disk>(disk: &D, dir: &str, name: &str) -> Result<()> {
+    let quarantine_dir = format!("{dir}/{QUARANTINE}");
+    disk.create_dir_all(&quarantine_dir).await?;
+    let mut quarantined = disk.list(&quarantine_dir).await?;
+    quarantined.retain(|entry| !entry.is_dir && is_journal_file(&entry.name));
+    for old in
+        quarantined.iter().take((quarantined.len() + 1).saturating_sub(super::QUARANTINED_SEGMENTS_MAX))
+    {
+        disk.remove_file(&format!("{quarantine_dir}/{}", old.name)).await?;
     }
-    disk.rename(&format!("{folder}/{name}"), &format!("{aside}/{name}")).await?;
-    disk.sync_dir(&aside).await
+    disk.rename(&format!("{dir}/{name}"), &format!("{quarantine_dir}/{name}")).await?;
+    disk.sync_dir(&quarantine_dir).await
 }
 
 #[cfg(test)]
@@ -134,17 +139,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_reads_back_as_what_it_names() {
-        let id = SegmentId { epoch: 0xabc, first: 17 };
+    fn file_names_round_trip() {
+        let id = SegmentId { epoch: 0xabc, first_sequence: 17 };
         for is_snapshot in [false, true] {
-            assert_eq!(parse_name(&segment_name(id, is_snapshot)), Name::Segment { id, is_snapshot });
+            assert_eq!(parse_name(&segment_name(id, is_snapshot)), FileKind::Segment { id, is_snapshot });
         }
-        assert_eq!(parse_name(&spare_name(9)), Name::Spare { epoch: 9 });
-        assert_eq!(parse_name("new.tmp"), Name::Temporary);
+        assert_eq!(parse_name(&spare_name(9)), FileKind::Spare { epoch: 9 });
+        assert_eq!(parse_name("new.tmp"), FileKind::Temporary);
         for foreign in
             ["quarantine", "x.seg", "1-2.seg", "000000000000000A.spare", "+00000000000001.spare", ".seg"]
         {
-            assert_eq!(parse_name(foreign), Name::Foreign, "{foreign}");
+            assert_eq!(parse_name(foreign), FileKind::Foreign, "{foreign}");
         }
     }
 }

@@ -7,18 +7,18 @@ use proptest::prelude::*;
 
 use super::record::RECORD_HEADER_BYTES;
 use super::*;
-use crate::disk::sim::{SimDisk, SimOptions, Stopped};
+use crate::disk::sim::{SimDisk, SimOptions, StopMode};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::error::{Error, Result};
 
-const FOLDER: &str = "wal/1";
+const DIR: &str = "wal/1";
 const SEGMENT_BYTES: u64 = 8 * BLOCK_BYTES as u64;
 
 fn preallocated() -> JournalOptions {
     JournalOptions {
         segment_bytes: SEGMENT_BYTES,
         free_bytes_min: 0,
-        compression: Compression::WhenItPays,
+        compression: Compression::Adaptive,
         ..JournalOptions::preallocated()
     }
 }
@@ -50,18 +50,18 @@ type Records = Vec<(u64, Vec<u8>)>;
 
 async fn open(disk: &SimDisk, options: JournalOptions) -> Result<(Journal<SimDisk>, Records, ReplayReport)> {
     let mut records = Records::new();
-    let keep = |sequence: u64, body: &[u8]| {
+    let collect = |sequence: u64, body: &[u8]| {
         records.push((sequence, body.to_vec()));
         Ok(())
     };
-    let (journal, report) = Journal::open(disk.clone(), FOLDER, options, keep).await?;
+    let (journal, report) = Journal::open(disk.clone(), DIR, options, collect).await?;
     Ok((journal, records, report))
 }
 
 /// Replays the journal and asserts that there is no corruption.
 fn replay(disk: &SimDisk, options: JournalOptions) -> Records {
     let (_, records, report) = block_on(open(disk, options)).unwrap();
-    assert_eq!(report.damages, []);
+    assert_eq!(report.corruptions, []);
     records
 }
 
@@ -72,7 +72,7 @@ async fn append(journal: &Journal<SimDisk>, numbers: std::ops::Range<u64>) -> Re
     Ok(())
 }
 
-fn numbers(records: &Records) -> Vec<u64> {
+fn verified_sequences(records: &Records) -> Vec<u64> {
     for (sequence, bytes) in records {
         let mut number = [0; 8];
         number.copy_from_slice(&bytes[..8]);
@@ -82,12 +82,12 @@ fn numbers(records: &Records) -> Vec<u64> {
 }
 
 #[test]
-fn what_is_appended_is_replayed_across_segments_and_restarts() {
+fn records_are_replayed_across_segments_and_restarts() {
     for options in [preallocated(), growing()] {
         let disk = SimDisk::new(1);
         for start in 0..4 {
             let (journal, records, _) = block_on(open(&disk, options)).unwrap();
-            assert_eq!(numbers(&records), (1..=start * 30).collect::<Vec<_>>());
+            assert_eq!(verified_sequences(&records), (1..=start * 30).collect::<Vec<_>>());
             block_on(append(&journal, start * 30 + 1..start * 30 + 31)).unwrap();
         }
         assert_eq!(replay(&disk, options).len(), 120);
@@ -95,7 +95,7 @@ fn what_is_appended_is_replayed_across_segments_and_restarts() {
 }
 
 #[test]
-fn released_segments_are_recycled_and_their_records_never_return() {
+fn recycled_segments_never_replay_old_records() {
     let disk = SimDisk::new(2);
     let mut next = 1;
     for _ in 0..5 {
@@ -110,16 +110,16 @@ fn released_segments_are_recycled_and_their_records_never_return() {
                 assert!(journal.spares() <= 2 && journal.segments() <= 6);
             }
         });
-        let left = replay(&disk, preallocated());
-        assert!(left.len() < 12, "{} records are left", left.len());
-        let sequences: Vec<u64> = left.iter().map(|(sequence, _)| *sequence).collect();
-        assert_eq!(sequences, (next - left.len() as u64..next).collect::<Vec<_>>());
-        assert!(left.iter().all(|(sequence, bytes)| bytes == &body(sequence * 2)));
+        let remaining = replay(&disk, preallocated());
+        assert!(remaining.len() < 12, "{} records are left", remaining.len());
+        let sequences: Vec<u64> = remaining.iter().map(|(sequence, _)| *sequence).collect();
+        assert_eq!(sequences, (next - remaining.len() as u64..next).collect::<Vec<_>>());
+        assert!(remaining.iter().all(|(sequence, bytes)| bytes == &body(sequence * 2)));
     }
 }
 
 #[test]
-fn an_idle_journal_gives_its_spares_back_and_keeps_its_sequence() {
+fn idle_journal_drops_spares_and_preserves_its_sequence() {
     let disk = SimDisk::new(3);
     block_on(async {
         let (journal, _, _) = open(&disk, preallocated()).await.unwrap();
@@ -133,20 +133,20 @@ fn an_idle_journal_gives_its_spares_back_and_keeps_its_sequence() {
         journal.close().await.unwrap();
         assert_eq!(journal.append(b"x").await, Err(Error::Closed));
         let (journal, records, _) = open(&disk, preallocated()).await.unwrap();
-        assert_eq!(numbers(&records), [29]);
+        assert_eq!(verified_sequences(&records), [29]);
         assert_eq!(journal.append(b"x").await.unwrap().sequence, 31, "29 records plus the close marker");
     });
 }
 
 /// Opens the journal, appends, creates spares, releases segments and closes it. Records acknowledged
 /// sequences.
-async fn life(
+async fn run_session(
     disk: &SimDisk,
     options: JournalOptions,
     acknowledged: &std::cell::RefCell<Acknowledged>,
 ) -> Result<()> {
     let (journal, _, report) = open(disk, options).await?;
-    assert_eq!(report.damages, []);
+    assert_eq!(report.corruptions, []);
     let start = journal.next_sequence();
     acknowledged.borrow_mut().records.retain(|sequence| *sequence < start);
     for step in 0..14 {
@@ -170,13 +170,13 @@ struct Acknowledged {
 }
 
 /// Simulates a power failure at every change of two sessions, and checks several crash images of each.
-fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
+fn crash_at_every_change(options: JournalOptions, stopped: StopMode) {
     let changes = {
         let disk = SimDisk::new(4);
         let acknowledged = Default::default();
         block_on(async {
-            life(&disk, options, &acknowledged).await.unwrap();
-            life(&disk, options, &acknowledged).await.unwrap();
+            run_session(&disk, options, &acknowledged).await.unwrap();
+            run_session(&disk, options, &acknowledged).await.unwrap();
         });
         disk.changes()
     };
@@ -186,18 +186,18 @@ fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
         let disk = SimDisk::with_options(sim);
         disk.stop_at_change(change, stopped);
         let acknowledged = std::cell::RefCell::new(Acknowledged::default());
-        let lives = async {
-            if life(&disk, options, &acknowledged).await.is_ok() {
-                let _ = life(&disk, options, &acknowledged).await;
+        let sessions = async {
+            if run_session(&disk, options, &acknowledged).await.is_ok() {
+                let _ = run_session(&disk, options, &acknowledged).await;
             }
         };
-        block_on(futures_lite::future::or(lives, disk.stopped()));
+        block_on(futures_lite::future::or(sessions, disk.stopped()));
         let Acknowledged { records: acknowledged, released_below } = acknowledged.into_inner();
         let last = acknowledged.last().copied().unwrap_or(0);
         for seed in 0..4 {
             let after = disk.crash_with_seed(seed);
             let context = format!("stopped at change {change}, image {seed}");
-            let found = numbers(&replay(&after, options));
+            let found = verified_sequences(&replay(&after, options));
             for sequence in acknowledged.iter().filter(|sequence| **sequence >= released_below) {
                 assert!(
                     found.contains(sequence),
@@ -218,7 +218,7 @@ fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
                 let (journal, _, _) = open(&after, options).await.unwrap();
                 let next = journal.next_sequence();
                 append(&journal, next..next + 3).await.unwrap();
-                let found = numbers(&replay(&after.crash(), options));
+                let found = verified_sequences(&replay(&after.crash(), options));
                 assert!(found.ends_with(&[next, next + 1, next + 2]), "{context}: {found:?}");
             });
         }
@@ -226,18 +226,18 @@ fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
 }
 
 #[test]
-fn a_power_cut_at_any_change_loses_nothing_acknowledged_and_invents_nothing() {
-    crash_at_every_change(preallocated(), Stopped::Fails);
-    crash_at_every_change(growing(), Stopped::Fails);
+fn crash_at_any_change_neither_loses_nor_invents_records() {
+    crash_at_every_change(preallocated(), StopMode::Fails);
+    crash_at_every_change(growing(), StopMode::Fails);
 }
 
 #[test]
-fn a_disk_that_hangs_at_any_change_loses_nothing_acknowledged() {
-    crash_at_every_change(preallocated(), Stopped::Hangs);
+fn hang_at_any_change_loses_no_acknowledged_records() {
+    crash_at_every_change(preallocated(), StopMode::Hangs);
 }
 
 #[test]
-fn a_snapshot_replaces_all_before_it_whenever_the_power_goes() {
+fn snapshot_replaces_earlier_records_atomically() {
     let run = async |disk: &SimDisk| -> Result<()> {
         let (journal, _, _) = open(disk, growing()).await?;
         append(&journal, 1..13).await?;
@@ -251,7 +251,7 @@ fn a_snapshot_replaces_all_before_it_whenever_the_power_goes() {
     assert_eq!(disk.files().len(), 1);
     for change in 0..disk.changes() {
         let disk = SimDisk::new(change);
-        disk.stop_at_change(change, Stopped::Fails);
+        disk.stop_at_change(change, StopMode::Fails);
         let _ = block_on(run(&disk));
         for seed in 0..6 {
             let records = replay(&disk.crash_with_seed(seed), growing());
@@ -278,21 +278,21 @@ fn closed_journal(options: JournalOptions, count: u64) -> SimDisk {
 }
 
 /// Asserts that every replayed record is intact and that every missing record is reported.
-fn check_damaged(
+fn check_corrupt(
     disk: &SimDisk,
     options: JournalOptions,
     count: u64,
     context: &str,
 ) -> (Records, ReplayReport) {
     let (journal, records, report) = block_on(open(disk, options)).unwrap();
-    numbers(&records);
+    verified_sequences(&records);
     let missing = (1..=count).filter(|number| !records.iter().any(|(sequence, _)| sequence == number));
     for number in missing {
-        let is_listed = report.damages.iter().any(|damage| damage.sequences.contains(&number));
+        let is_listed = report.corruptions.iter().any(|corruption| corruption.sequences.contains(&number));
         assert!(
             is_listed,
             "{context}: {number} is missing but not among the reported corruptions {:?}",
-            report.damages
+            report.corruptions
         );
     }
     // The journal still accepts and replays new records.
@@ -305,7 +305,7 @@ fn check_damaged(
 }
 
 #[test]
-fn any_flipped_byte_is_harmless_or_reported_and_costs_one_record_at_most() {
+fn bit_flip_loses_at_most_one_record_and_reports_it() {
     const COUNT: u64 = 16;
     let disk = closed_journal(preallocated(), COUNT);
     let files = disk.files();
@@ -319,8 +319,8 @@ fn any_flipped_byte_is_harmless_or_reported_and_costs_one_record_at_most() {
             for (path, bytes) in &files {
                 disk.put_file(path, bytes.clone());
             }
-            disk.flip(path, offset, 1 << (offset % 8));
-            let (records, _) = check_damaged(&disk, preallocated(), COUNT, &format!("{path} byte {offset}"));
+            disk.flip_bits(path, offset, 1 << (offset % 8));
+            let (records, _) = check_corrupt(&disk, preallocated(), COUNT, &format!("{path} byte {offset}"));
             assert!(
                 records.len() as u64 >= COUNT - 1,
                 "{path} byte {offset}: {} records left",
@@ -331,7 +331,7 @@ fn any_flipped_byte_is_harmless_or_reported_and_costs_one_record_at_most() {
 }
 
 #[test]
-fn a_last_record_is_told_whichever_bit_of_it_is_flipped() {
+fn any_bit_flip_in_last_record_is_reported_as_torn() {
     for options in [preallocated(), growing()] {
         let disk = SimDisk::new(1);
         block_on(async {
@@ -347,15 +347,19 @@ fn a_last_record_is_told_whichever_bit_of_it_is_flipped() {
                 let disk = SimDisk::new(1);
                 disk.put_file(&path, changed);
                 let (_, records, report) = block_on(open(&disk, options)).unwrap();
-                assert_eq!(numbers(&records), [1], "byte {at}, bit {bit}");
-                assert_eq!(report.torn, Some((path.clone(), BLOCK_BYTES as u64)), "byte {at}, bit {bit}");
+                assert_eq!(verified_sequences(&records), [1], "byte {at}, bit {bit}");
+                assert_eq!(
+                    report.torn_tail,
+                    Some((path.clone(), BLOCK_BYTES as u64)),
+                    "byte {at}, bit {bit}"
+                );
             }
         }
     }
 }
 
 #[test]
-fn a_file_cut_at_any_length_is_reported_where_records_are_missing() {
+fn truncation_at_any_length_reports_missing_records() {
     const COUNT: u64 = 16;
     for options in [preallocated(), growing()] {
         let files = closed_journal(options, COUNT).files();
@@ -366,15 +370,15 @@ fn a_file_cut_at_any_length_is_reported_where_records_are_missing() {
                 for (path, bytes) in &files {
                     disk.put_file(path, bytes.clone());
                 }
-                disk.cut(path, length);
+                disk.truncate_file(path, length);
                 let context = format!("{path} cut at {length}");
                 if is_last {
                     // Truncating the last segment looks like a torn tail, so a prefix of the records remains.
                     let (_, records, _) = block_on(open(&disk, options)).unwrap();
-                    let found = numbers(&records);
+                    let found = verified_sequences(&records);
                     assert!(found.iter().copied().eq(1..found.len() as u64 + 1), "{context}: {found:?}");
                 } else {
-                    check_damaged(&disk, options, COUNT, &context);
+                    check_corrupt(&disk, options, COUNT, &context);
                 }
             }
         }
@@ -382,38 +386,38 @@ fn a_file_cut_at_any_length_is_reported_where_records_are_missing() {
 }
 
 #[test]
-fn a_damaged_segment_is_kept_aside_when_it_is_released() {
+fn corrupt_segment_is_quarantined_on_release() {
     let disk = closed_journal(preallocated(), 16);
     let (path, _) = disk.files()[0].clone();
-    disk.flip(&path, 60, 1);
+    disk.flip_bits(&path, 60, 1);
     block_on(async {
         let (journal, _, report) = open(&disk, preallocated()).await.unwrap();
-        assert_eq!((report.damages[0].file.as_str(), report.damages[0].offset), (path.as_str(), 0));
-        assert_eq!(report.damages[0].sequences, 1..2);
+        assert_eq!((report.corruptions[0].file.as_str(), report.corruptions[0].offset), (path.as_str(), 0));
+        assert_eq!(report.corruptions[0].sequences, 1..2);
         journal.roll().await.unwrap();
         journal.release(u64::MAX).await.unwrap();
-        let kept = disk.list(&format!("{FOLDER}/quarantine")).await.unwrap();
-        assert_eq!(kept.len(), 1);
-        assert!(path.ends_with(&kept[0].name));
+        let quarantined = disk.list(&format!("{DIR}/quarantine")).await.unwrap();
+        assert_eq!(quarantined.len(), 1);
+        assert!(path.ends_with(&quarantined[0].name));
     });
     assert!(replay(&disk, preallocated()).is_empty());
 }
 
 #[test]
-fn what_cannot_be_read_at_once_is_read_in_pieces() {
+fn failed_segment_read_is_retried_in_chunks() {
     let disk = closed_journal(preallocated(), 3);
     disk.fail_reads(0, 1);
     let (_, records, report) = block_on(open(&disk, preallocated())).unwrap();
-    assert_eq!((records.len(), report.damages.len()), (3, 0));
+    assert_eq!((records.len(), report.corruptions.len()), (3, 0));
 }
 
 #[test]
-fn a_segment_that_could_not_be_opened_is_the_next_one_read() {
+fn replay_retries_a_segment_that_failed_to_open() {
     let disk = closed_journal(preallocated(), 60);
     let segments = disk.files().into_iter().filter(|(path, _)| path.contains('-'));
     let (path, bytes) = segments.min().unwrap();
     let sequences = block_on(async {
-        let mut replay = Replay::open(disk.clone(), FOLDER, preallocated()).await.unwrap();
+        let mut replay = Replay::open(disk.clone(), DIR, preallocated()).await.unwrap();
         disk.remove_file(&path).await.unwrap();
         assert!(replay.next().await.is_err());
         disk.put_file(&path, bytes);
@@ -427,13 +431,13 @@ fn a_segment_that_could_not_be_opened_is_the_next_one_read() {
 }
 
 #[test]
-fn unreadable_bytes_are_damage_even_at_the_end_and_count_again_when_readable() {
+fn unreadable_tail_is_corruption_until_readable_again() {
     let disk = closed_journal(preallocated(), 3);
     block_on(async {
         // Fail both the whole-segment read and the chunked retry.
         disk.fail_reads(0, 2);
         let (journal, records, report) = open(&disk, preallocated()).await.unwrap();
-        assert!(records.is_empty() && report.damages.len() == 1, "{report:?}");
+        assert!(records.is_empty() && report.corruptions.len() == 1, "{report:?}");
         journal.append(b"more").await.unwrap();
     });
     let (_, records, _) = block_on(open(&disk, preallocated())).unwrap();
@@ -441,7 +445,7 @@ fn unreadable_bytes_are_damage_even_at_the_end_and_count_again_when_readable() {
 }
 
 #[test]
-fn after_any_failed_write_or_sync_nothing_more_is_written_and_a_restart_has_all() {
+fn failed_write_or_sync_stops_writes_and_loses_nothing() {
     for options in [preallocated(), growing()] {
         for is_sync in [false, true] {
             for after in 0..60 {
@@ -475,12 +479,15 @@ fn after_any_failed_write_or_sync_nothing_more_is_written_and_a_restart_has_all(
 }
 
 #[test]
-fn a_full_disk_is_said_and_appends_go_on_without_a_restart_when_there_is_room() {
+fn appends_resume_after_disk_full_without_restart() {
     for options in [preallocated(), growing()] {
-        for room in 0..24 {
-            let capacity = Some(room * BLOCK_BYTES as u64);
-            let disk =
-                SimDisk::with_options(SimOptions { seed: room, polls_max: 0, capacity_bytes: capacity });
+        for capacity_blocks in 0..24 {
+            let capacity = Some(capacity_blocks * BLOCK_BYTES as u64);
+            let disk = SimDisk::with_options(SimOptions {
+                seed: capacity_blocks,
+                polls_max: 0,
+                capacity_bytes: capacity,
+            });
             let (journal, _, _) = block_on(open(&disk, options)).unwrap();
             let mut acknowledged = Vec::new();
             let mut is_full = false;
@@ -490,7 +497,7 @@ fn a_full_disk_is_said_and_appends_go_on_without_a_restart_when_there_is_room() 
                     Err(Error::DiskFull { .. }) => {
                         is_full = true;
                         if number % 5 == 0 {
-                            disk.set_capacity(Some((room + number) * BLOCK_BYTES as u64));
+                            disk.set_capacity(Some((capacity_blocks + number) * BLOCK_BYTES as u64));
                         }
                         if number > 40 {
                             disk.set_capacity(None);
@@ -509,25 +516,25 @@ fn a_full_disk_is_said_and_appends_go_on_without_a_restart_when_there_is_room() 
 }
 
 #[test]
-fn a_dropped_append_is_there_or_not_and_never_disturbs_the_next() {
+fn canceled_append_does_not_affect_later_appends() {
     for options in [preallocated(), growing()] {
         for polls in 0..12 {
             let disk = SimDisk::with_options(SimOptions { seed: polls, polls_max: 3, capacity_bytes: None });
             let (journal, _, _) = block_on(open(&disk, options)).unwrap();
-            let mut kept = Vec::new();
+            let mut acknowledged = Vec::new();
             block_on(async {
                 for number in 1..25 {
                     if number % 3 != 0 {
                         journal.append(&body(number)).await.unwrap();
-                        kept.push(body(number));
+                        acknowledged.push(body(number));
                         continue;
                     }
                     let bytes = body(number);
                     let mut append = pin!(journal.append(&bytes));
                     for _ in 0..polls {
-                        if let Some(answer) = poll_once(append.as_mut()).await {
-                            answer.unwrap();
-                            kept.push(body(number));
+                        if let Some(result) = poll_once(append.as_mut()).await {
+                            result.unwrap();
+                            acknowledged.push(body(number));
                             break;
                         }
                     }
@@ -535,13 +542,13 @@ fn a_dropped_append_is_there_or_not_and_never_disturbs_the_next() {
             });
             let found: Vec<Vec<u8>> =
                 replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
-            assert!(kept.iter().all(|bytes| found.contains(bytes)), "dropped after {polls} polls");
+            assert!(acknowledged.iter().all(|bytes| found.contains(bytes)), "dropped after {polls} polls");
         }
     }
 }
 
 #[test]
-fn appends_of_many_tasks_are_all_replayed_in_the_order_of_their_sequences() {
+fn concurrent_appends_are_replayed_in_sequence_order() {
     let disk = SimDisk::with_options(SimOptions { seed: 9, polls_max: 4, capacity_bytes: None });
     let (journal, _, _) = block_on(open(&disk, preallocated())).unwrap();
     let appends = async {
@@ -551,7 +558,7 @@ fn appends_of_many_tasks_are_all_replayed_in_the_order_of_their_sequences() {
     };
     block_on(appends).unwrap();
     let records = replay(&disk.crash(), preallocated());
-    assert_eq!(numbers(&records), (1..80).collect::<Vec<_>>());
+    assert_eq!(verified_sequences(&records), (1..80).collect::<Vec<_>>());
 }
 
 proptest! {
@@ -582,7 +589,7 @@ proptest! {
     #[test]
     fn arbitrary_segment_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..10_000)) {
         let disk = SimDisk::new(11);
-        disk.put_file(&format!("{FOLDER}/0000000000000001-0000000000000001.seg"), bytes);
+        disk.put_file(&format!("{DIR}/0000000000000001-0000000000000001.seg"), bytes);
         block_on(open(&disk, preallocated())).unwrap();
     }
 }

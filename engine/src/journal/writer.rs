@@ -4,29 +4,29 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::record::{Packed, Packer, Place};
+use super::record::{EncodedRecord, RecordEncoder, RecordPosition};
 use super::segment::{Segment, SegmentId, quarantine, spare_name, write_zeros};
 use super::{JournalOptions, Record, Replay, ReplayReport};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
-use crate::task::notify::Gate;
+use crate::task::notify::LocalMutex;
 
 /// A journal open for writing. There is one per directory, shared by the tasks of one core.
 pub struct Journal<D: Disk> {
     disk: D,
-    folder: String,
+    dir: String,
     options: JournalOptions,
     state: RefCell<State<D::File>>,
-    packer: RefCell<Packer>,
+    encoder: RefCell<RecordEncoder>,
     /// Held while a record or a segment is written.
-    writing: Gate,
+    write_lock: LocalMutex,
     /// Held while segments are released or spares are created. Appends never wait for it.
-    upkeep: Gate,
+    maintenance_lock: LocalMutex,
 }
 
 /// The location of a durable record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Appended {
+pub struct RecordLocation {
     pub sequence: u64,
     pub segment: SegmentId,
 }
@@ -34,7 +34,7 @@ pub struct Appended {
 struct State<F> {
     /// All live segments but the active one, oldest first.
     sealed: VecDeque<Segment>,
-    active: Option<Active<F>>,
+    active: Option<ActiveSegment<F>>,
     /// Replaced by a snapshot, not yet removed.
     superseded: Vec<Segment>,
     /// The last epoch of each spare file.
@@ -45,43 +45,43 @@ struct State<F> {
     /// See [`Journal::set_preallocating`].
     is_preallocating: bool,
     /// Whether the last record is followed by proof of its durability, such as a marker or a new segment.
-    is_marked: bool,
+    is_tail_confirmed: bool,
     /// Set once the journal is closed or read-only. All later writes return this error.
-    refusal: Option<Error>,
+    write_error: Option<Error>,
 }
 
-struct Active<F> {
+struct ActiveSegment<F> {
     segment: Segment,
     file: Rc<F>,
     /// The offset of the next record.
-    at: u64,
+    offset: u64,
     /// Whether the file grows with each record instead of being preallocated.
     is_growing: bool,
     /// Whether free space for it, beyond [`JournalOptions::free_bytes_min`], was checked at creation.
-    has_reserve: bool,
+    is_space_checked: bool,
     /// Whether a write failed or was canceled. If so, the next record goes to a new segment.
     is_abandoned: bool,
 }
 
 /// The state that replay passes to the writer.
-pub(super) struct Opened {
+pub(super) struct RecoveredState {
     pub segments: Vec<Segment>,
     pub superseded: Vec<Segment>,
     pub spares: Vec<u64>,
     pub next_epoch: u64,
     pub next_sequence: u64,
-    pub continued_at: Option<u64>,
+    pub resume_offset: Option<u64>,
 }
 
 impl<D: Disk> Journal<D> {
     /// Calls `on_record` with the sequence and body of each record, then opens the journal for appending.
     pub async fn open(
         disk: D,
-        folder: &str,
+        dir: &str,
         options: JournalOptions,
         mut on_record: impl FnMut(u64, &[u8]) -> Result<()>,
     ) -> Result<(Self, ReplayReport)> {
-        let mut replay = Replay::open(disk, folder, options).await?;
+        let mut replay = Replay::open(disk, dir, options).await?;
         while let Some(record) = replay.next().await? {
             on_record(record.sequence, record.body)?;
         }
@@ -90,83 +90,83 @@ impl<D: Disk> Journal<D> {
 
     pub(super) async fn new(
         disk: D,
-        folder: String,
+        dir: String,
         options: JournalOptions,
-        opened: Opened,
+        recovered: RecoveredState,
     ) -> Result<Self> {
-        let live_bytes = opened.segments.iter().map(|segment| segment.used_bytes).sum();
-        let mut sealed: VecDeque<Segment> = opened.segments.into();
+        let live_bytes = recovered.segments.iter().map(|segment| segment.used_bytes).sum();
+        let mut sealed: VecDeque<Segment> = recovered.segments.into();
         let mut active = None;
         if let (Some(at), Some(segment)) =
-            (opened.continued_at, sealed.pop_back_if(|_| opened.continued_at.is_some()))
+            (recovered.resume_offset, sealed.pop_back_if(|_| recovered.resume_offset.is_some()))
         {
-            let path = format!("{folder}/{}", segment.name());
+            let path = format!("{dir}/{}", segment.name());
             let file = Rc::new(disk.open(&path, OpenMode::WriteDurable).await?);
-            active = Some(Active {
+            active = Some(ActiveSegment {
                 segment,
                 file,
-                at,
+                offset: at,
                 is_growing: !options.is_preallocated,
-                has_reserve: true,
+                is_space_checked: true,
                 is_abandoned: false,
             });
         }
         let state = State {
             sealed,
             active,
-            superseded: opened.superseded,
-            spares: opened.spares,
-            next_sequence: opened.next_sequence,
-            next_epoch: opened.next_epoch,
+            superseded: recovered.superseded,
+            spares: recovered.spares,
+            next_sequence: recovered.next_sequence,
+            next_epoch: recovered.next_epoch,
             live_bytes,
             is_preallocating: options.is_preallocated,
-            is_marked: true,
-            refusal: None,
+            is_tail_confirmed: true,
+            write_error: None,
         };
         let journal = Self {
             disk,
-            folder,
+            dir,
             options,
             state: RefCell::new(state),
-            packer: RefCell::new(Packer::new(options.compression)),
-            writing: Gate::new(),
-            upkeep: Gate::new(),
+            encoder: RefCell::new(RecordEncoder::new(options.compression)),
+            write_lock: LocalMutex::new(),
+            maintenance_lock: LocalMutex::new(),
         };
         ignore_failed_removal(journal.remove_superseded().await)?;
         Ok(journal)
     }
 
     /// Appends `body` as one record, and returns when it is durable.
-    pub async fn append(&self, body: &[u8]) -> Result<Appended> {
-        let mut record = Record::with_room(body.len());
+    pub async fn append(&self, body: &[u8]) -> Result<RecordLocation> {
+        let mut record = Record::with_capacity(body.len());
         record.extend_from_slice(body);
         self.append_record(record).await
     }
 
     /// Appends a record, and returns when it is durable. [`Error::DiskFull`] is retryable. If the future is
     /// dropped, the record is stored either completely or not at all.
-    pub async fn append_record(&self, record: Record) -> Result<Appended> {
-        let packed = self.packer.borrow_mut().pack(record)?;
-        let _inside = self.writing.enter().await;
-        self.append_packed(packed).await
+    pub async fn append_record(&self, record: Record) -> Result<RecordLocation> {
+        let encoded = self.encoder.borrow_mut().encode(record)?;
+        let _guard = self.write_lock.lock().await;
+        self.append_encoded(encoded).await
     }
 
     /// Atomically replaces all records with `bodies`. A crash leaves either the old records or the new ones.
     pub async fn rewrite(&self, bodies: &[&[u8]]) -> Result<()> {
-        let mut packed = Vec::with_capacity(bodies.len());
+        let mut encoded = Vec::with_capacity(bodies.len());
         for body in bodies {
-            let mut record = Record::with_room(body.len());
+            let mut record = Record::with_capacity(body.len());
             record.extend_from_slice(body);
-            packed.push(self.packer.borrow_mut().pack(record)?);
+            encoded.push(self.encoder.borrow_mut().encode(record)?);
         }
-        if packed.is_empty() {
-            packed.push(Packed::mark());
+        if encoded.is_empty() {
+            encoded.push(EncodedRecord::marker());
         }
-        let _inside_upkeep = self.upkeep.enter().await;
+        let _maintenance_guard = self.maintenance_lock.lock().await;
         {
-            let _inside = self.writing.enter().await;
+            let _guard = self.write_lock.lock().await;
             self.check_writable()?;
-            self.write_snapshot(packed).await?;
+            self.write_snapshot(encoded).await?;
         }
         // The next rewrite or release retries a failed removal.
         ignore_failed_removal(self.remove_superseded().await)
@@ -175,18 +175,18 @@ impl<D: Disk> Journal<D> {
     /// Releases the segments whose records all have sequences less than `below`, oldest first. If a removal
     /// fails, the journal remains writable and the next call retries it.
     pub async fn release(&self, below: u64) -> Result<()> {
-        let _inside = self.upkeep.enter().await;
+        let _guard = self.maintenance_lock.lock().await;
         self.remove_superseded().await?;
         while let Some(segment) = self.releasable(below) {
             self.check_writable()?;
             let is_recycled = segment.is_recyclable
-                && !segment.is_damaged
+                && !segment.is_corrupt
                 && self.state.borrow().spares.len() < self.options.spare_segments_max;
             let retired = match is_recycled {
                 true => self.recycle(&segment).await,
                 false => self.remove(&segment).await,
             };
-            retired.map_err(|error| self.refuse(error))?;
+            retired.map_err(|error| self.handle_io_error(error))?;
             let mut state = self.state.borrow_mut();
             state.sealed.pop_front();
             state.live_bytes -= segment.used_bytes;
@@ -199,9 +199,9 @@ impl<D: Disk> Journal<D> {
 
     /// Seals the active segment so that its records can be released. Does nothing if it is empty.
     pub async fn roll(&self) -> Result<()> {
-        let _inside = self.writing.enter().await;
+        let _guard = self.write_lock.lock().await;
         self.check_writable()?;
-        if self.state.borrow().active.as_ref().is_some_and(|active| active.at == 0) {
+        if self.state.borrow().active.as_ref().is_some_and(|active| active.offset == 0) {
             return Ok(());
         }
         self.next_segment(0).await
@@ -209,26 +209,26 @@ impl<D: Disk> Journal<D> {
 
     /// Like [`Journal::roll`], but starts a zero-length segment, whose name preserves the epoch and sequence.
     /// Idle cores call this to free disk space, so it does not require any.
-    pub async fn rest(&self) -> Result<()> {
-        let _inside = self.writing.enter().await;
+    pub async fn roll_to_empty(&self) -> Result<()> {
+        let _guard = self.write_lock.lock().await;
         self.check_writable()?;
-        match self.is_newest_without_bytes() {
+        match self.is_newest_segment_empty() {
             true => Ok(()),
             false => self.start_segment(0, 0).await,
         }
     }
 
     /// Returns whether the journal's files are all empty.
-    pub fn is_resting(&self) -> bool {
+    pub fn uses_no_space(&self) -> bool {
         let state = self.state.borrow();
-        let is_bare = |segment: &Segment| segment.file_bytes == 0;
+        let is_empty = |segment: &Segment| segment.file_bytes == 0;
         state.spares.is_empty()
             && state.superseded.is_empty()
-            && state.sealed.iter().all(is_bare)
-            && state.active.as_ref().is_none_or(|active| is_bare(&active.segment))
+            && state.sealed.iter().all(is_empty)
+            && state.active.as_ref().is_none_or(|active| is_empty(&active.segment))
     }
 
-    fn is_newest_without_bytes(&self) -> bool {
+    fn is_newest_segment_empty(&self) -> bool {
         let state = self.state.borrow();
         match &state.active {
             Some(active) => active.segment.file_bytes == 0 && !active.is_abandoned,
@@ -243,22 +243,22 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Returns whether a spare should be created now, before the active segment fills up.
-    pub fn wants_spare(&self) -> bool {
+    pub fn needs_spare(&self) -> bool {
         let state = self.state.borrow();
         let is_half_full =
-            state.active.as_ref().is_some_and(|active| active.at * 2 > self.options.segment_bytes);
-        state.is_preallocating && is_half_full && state.spares.is_empty() && state.refusal.is_none()
+            state.active.as_ref().is_some_and(|active| active.offset * 2 > self.options.segment_bytes);
+        state.is_preallocating && is_half_full && state.spares.is_empty() && state.write_error.is_none()
     }
 
     /// Zeroes a spare segment if one is needed. This takes about 10 ms of disk time and does not block the
     /// core.
     pub async fn make_spare(&self) -> Result<()> {
-        let _inside = self.upkeep.enter().await;
-        if !self.wants_spare() {
+        let _guard = self.maintenance_lock.lock().await;
+        if !self.needs_spare() {
             return Ok(());
         }
-        self.check_room(self.options.segment_bytes).await?;
-        let epoch = self.take_epoch();
+        self.check_free_space(self.options.segment_bytes).await?;
+        let epoch = self.allocate_epoch();
         let temporary = self.path("spare.tmp");
         if let Err(error) = write_zeros(&self.disk, &temporary, self.options.segment_bytes).await {
             // Free the partial file. If that fails too, the next startup removes it.
@@ -272,7 +272,7 @@ impl<D: Disk> Journal<D> {
 
     /// Removes the spare segments. Called when the core is idle.
     pub async fn drop_spares(&self) -> Result<()> {
-        let _inside = self.upkeep.enter().await;
+        let _guard = self.maintenance_lock.lock().await;
         let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
         if spares.is_empty() {
             return Ok(());
@@ -284,47 +284,47 @@ impl<D: Disk> Journal<D> {
             }
             spares.pop();
         }
-        self.disk.sync_dir(&self.folder).await
+        self.disk.sync_dir(&self.dir).await
     }
 
     /// Closes the journal, after which writes are rejected. First writes a marker, so that later corruption
     /// of the last record is not mistaken for a torn tail.
     pub async fn close(&self) -> Result<()> {
-        let _inside = self.writing.enter().await;
-        if self.state.borrow().refusal.is_some() {
+        let _guard = self.write_lock.lock().await;
+        if self.state.borrow().write_error.is_some() {
             return Ok(());
         }
-        let needs_mark = {
+        let needs_marker = {
             let state = self.state.borrow();
-            let has_room = state.active.as_ref().is_some_and(|active| !active.is_abandoned);
-            has_room && !state.is_marked
+            let is_writable = state.active.as_ref().is_some_and(|active| !active.is_abandoned);
+            is_writable && !state.is_tail_confirmed
         };
-        let marked = match needs_mark {
-            true => self.append_packed(Packed::mark()).await.map(|_| ()),
+        let marker_result = match needs_marker {
+            true => self.append_encoded(EncodedRecord::marker()).await.map(|_| ()),
             false => Ok(()),
         };
         let active = {
             let mut state = self.state.borrow_mut();
-            state.refusal.get_or_insert(Error::Closed);
+            state.write_error.get_or_insert(Error::Closed);
             state.active.take()
         };
         if let Some(active) = active {
             close_file(active.file).await?;
         }
-        match marked {
+        match marker_result {
             // The marker is optional, so a full disk does not prevent closing.
             Err(Error::DiskFull { .. }) => Ok(()),
-            marked => marked,
+            marker_result => marker_result,
         }
     }
 
     /// Returns [`Error::DiskFull`] if free space is below the minimum, or would be after allocating a segment
     /// that the next append needs.
-    pub async fn check_room_for_next(&self) -> Result<()> {
+    pub async fn check_space_for_append(&self) -> Result<()> {
         let needs_segment = self.options.is_preallocated
-            && !self.has_room(BLOCK_BYTES as u64)
+            && !self.fits_in_active_segment(BLOCK_BYTES as u64)
             && self.state.borrow().spares.is_empty();
-        self.check_room(if needs_segment { self.options.segment_bytes } else { 0 }).await
+        self.check_free_space(if needs_segment { self.options.segment_bytes } else { 0 }).await
     }
 
     /// Returns the sequence that the next record will get.
@@ -347,40 +347,40 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Returns the error that writes fail with, if the journal is closed or read-only.
-    pub fn refusal(&self) -> Option<Error> {
-        self.state.borrow().refusal.clone()
+    pub fn write_error(&self) -> Option<Error> {
+        self.state.borrow().write_error.clone()
     }
 
     // The following methods require `write_lock`.
 
-    async fn append_packed(&self, packed: Packed) -> Result<Appended> {
+    async fn append_encoded(&self, encoded: EncodedRecord) -> Result<RecordLocation> {
         self.check_writable()?;
-        let length = packed.padded_len() as u64;
-        if !self.has_room(length) {
+        let length = encoded.padded_len() as u64;
+        if !self.fits_in_active_segment(length) {
             self.next_segment(length).await?;
         }
         let (file, segment, at, sequence) = {
             let state = self.state.borrow();
             let active = state.active.as_ref().ok_or(Error::Closed)?;
-            (active.file.clone(), active.segment.id, active.at, state.next_sequence)
+            (active.file.clone(), active.segment.id, active.offset, state.next_sequence)
         };
         // Only one record is in flight at a time, so all earlier records are durable.
-        let place = Place { sequence, epoch: segment.epoch, durable: sequence - 1 };
-        let is_mark = packed.is_mark();
-        let buffer = packed.seal(place);
-        let abandons = AbandonsOnDrop { journal: self };
+        let position = RecordPosition { sequence, epoch: segment.epoch, durable_sequence: sequence - 1 };
+        let is_marker = encoded.is_marker();
+        let buffer = encoded.seal(position);
+        let abandon_guard = AbandonSegmentGuard { journal: self };
         let written = file.write_at(at, buffer).await;
         match written {
             Ok(_) => {
-                std::mem::forget(abandons);
-                self.appended(length, is_mark);
-                Ok(Appended { sequence, segment })
+                std::mem::forget(abandon_guard);
+                self.record_append(length, is_marker);
+                Ok(RecordLocation { sequence, segment })
             }
-            Err(error) => Err(self.refuse(error)),
+            Err(error) => Err(self.handle_io_error(error)),
         }
     }
 
-    fn has_room(&self, length: u64) -> bool {
+    fn fits_in_active_segment(&self, length: u64) -> bool {
         let state = self.state.borrow();
         match &state.active {
             None => false,
@@ -389,25 +389,30 @@ impl<D: Disk> Journal<D> {
                 let end = match active.is_growing {
                     false => active.segment.file_bytes,
                     // An idle WAL's empty segment was created without checking for free space.
-                    true if active.at == 0 && self.options.is_preallocated && !active.has_reserve => 0,
+                    true if active.offset == 0
+                        && self.options.is_preallocated
+                        && !active.is_space_checked =>
+                    {
+                        0
+                    }
                     // An empty growing segment accepts a record of any length.
-                    true if active.at == 0 => u64::MAX,
+                    true if active.offset == 0 => u64::MAX,
                     true => self.options.segment_bytes,
                 };
-                active.at + length <= end
+                active.offset + length <= end
             }
         }
     }
 
-    fn appended(&self, length: u64, is_mark: bool) {
+    fn record_append(&self, length: u64, is_marker: bool) {
         let mut state = self.state.borrow_mut();
         state.next_sequence += 1;
-        state.is_marked = is_mark;
+        state.is_tail_confirmed = is_marker;
         state.live_bytes += length;
         if let Some(active) = &mut state.active {
-            active.at += length;
-            active.segment.used_bytes = active.at;
-            active.segment.file_bytes = active.segment.file_bytes.max(active.at);
+            active.offset += length;
+            active.segment.used_bytes = active.offset;
+            active.segment.file_bytes = active.segment.file_bytes.max(active.offset);
         }
     }
 
@@ -417,93 +422,93 @@ impl<D: Disk> Journal<D> {
             return self.start_segment(0, length).await;
         }
         // An oversized record gets a segment of its own length, which is not recycled.
-        let wanted = length.max(self.options.segment_bytes);
+        let required_bytes = length.max(self.options.segment_bytes);
         let is_preallocated = {
             let state = self.state.borrow();
-            state.is_preallocating || wanted == self.options.segment_bytes && !state.spares.is_empty()
+            state.is_preallocating || required_bytes == self.options.segment_bytes && !state.spares.is_empty()
         };
-        self.start_segment(if is_preallocated { wanted } else { 0 }, wanted).await
+        self.start_segment(if is_preallocated { required_bytes } else { 0 }, required_bytes).await
     }
 
     /// Activates a new segment of `file_bytes` zeros, provided that the disk has space for `required_bytes`.
-    async fn start_segment(&self, file_bytes: u64, wanted: u64) -> Result<()> {
-        let id = SegmentId { epoch: self.take_epoch(), first: self.next_sequence() };
+    async fn start_segment(&self, file_bytes: u64, required_bytes: u64) -> Result<()> {
+        let id = SegmentId { epoch: self.allocate_epoch(), first_sequence: self.next_sequence() };
         let is_recyclable = file_bytes == self.options.segment_bytes;
         let segment =
-            Segment { id, is_snapshot: false, used_bytes: 0, file_bytes, is_damaged: false, is_recyclable };
+            Segment { id, is_snapshot: false, used_bytes: 0, file_bytes, is_corrupt: false, is_recyclable };
         let path = self.path(&segment.name());
         let opened = async {
             let spare = if is_recyclable { self.state.borrow_mut().spares.pop() } else { None };
             match spare {
                 Some(epoch) => self.disk.rename(&self.path(&spare_name(epoch)), &path).await?,
-                None => self.create_segment(&path, wanted, file_bytes).await?,
+                None => self.create_segment(&path, required_bytes, file_bytes).await?,
             }
             let file = self.disk.open(&path, OpenMode::WriteDurable).await?;
-            self.disk.sync_dir(&self.folder).await?;
+            self.disk.sync_dir(&self.dir).await?;
             Ok(file)
         };
-        let abandons = AbandonsOnDrop { journal: self };
-        let file = opened.await.map_err(|error| self.refuse(error))?;
-        std::mem::forget(abandons);
-        let active = Active {
+        let abandon_guard = AbandonSegmentGuard { journal: self };
+        let file = opened.await.map_err(|error| self.handle_io_error(error))?;
+        std::mem::forget(abandon_guard);
+        let active = ActiveSegment {
             segment,
             file: Rc::new(file),
-            at: 0,
+            offset: 0,
             is_growing: file_bytes == 0,
-            has_reserve: wanted > 0,
+            is_space_checked: required_bytes > 0,
             is_abandoned: false,
         };
         self.activate(active).await
     }
 
-    async fn create_segment(&self, path: &str, wanted: u64, zeroed: u64) -> Result<()> {
-        if wanted > 0 {
-            self.check_room(wanted).await?;
+    async fn create_segment(&self, path: &str, required_bytes: u64, zeroed_bytes: u64) -> Result<()> {
+        if required_bytes > 0 {
+            self.check_free_space(required_bytes).await?;
         }
-        if zeroed == 0 {
+        if zeroed_bytes == 0 {
             return Ok(());
         }
         let temporary = self.path("new.tmp");
-        if let Err(error) = write_zeros(&self.disk, &temporary, zeroed).await {
+        if let Err(error) = write_zeros(&self.disk, &temporary, zeroed_bytes).await {
             let _ = self.disk.remove_file(&temporary).await;
             return Err(error);
         }
         self.disk.rename(&temporary, path).await
     }
 
-    async fn activate(&self, active: Active<D::File>) -> Result<()> {
-        let before = {
+    async fn activate(&self, active: ActiveSegment<D::File>) -> Result<()> {
+        let previous = {
             let mut state = self.state.borrow_mut();
-            let before = state.active.replace(active);
-            if let Some(before) = &before {
-                state.sealed.push_back(before.segment);
+            let previous = state.active.replace(active);
+            if let Some(previous) = &previous {
+                state.sealed.push_back(previous.segment);
             }
             // The new segment's name proves that all earlier records are durable.
-            state.is_marked = true;
-            before
+            state.is_tail_confirmed = true;
+            previous
         };
-        match before {
-            Some(before) => close_file(before.file).await.map_err(|error| self.refuse(error)),
+        match previous {
+            Some(previous) => close_file(previous.file).await.map_err(|error| self.handle_io_error(error)),
             None => Ok(()),
         }
     }
 
-    async fn write_snapshot(&self, packed: Vec<Packed>) -> Result<()> {
+    async fn write_snapshot(&self, encoded: Vec<EncodedRecord>) -> Result<()> {
         let first = self.next_sequence();
-        let count = packed.len() as u64;
-        let id = SegmentId { epoch: self.take_epoch(), first };
-        let used_bytes: u64 = packed.iter().map(|packed| packed.padded_len() as u64).sum();
-        self.check_room(used_bytes).await?;
+        let count = encoded.len() as u64;
+        let id = SegmentId { epoch: self.allocate_epoch(), first_sequence: first };
+        let used_bytes: u64 = encoded.iter().map(|encoded| encoded.padded_len() as u64).sum();
+        self.check_free_space(used_bytes).await?;
         let segment = Segment {
             id,
             is_snapshot: true,
             used_bytes,
             file_bytes: used_bytes,
-            is_damaged: false,
+            is_corrupt: false,
             is_recyclable: false,
         };
         let temporary = self.path("snapshot.tmp");
-        if let Err(error) = self.write_snapshot_file(&temporary, id, packed).await {
+        if let Err(error) = self.write_snapshot_file(&temporary, id, encoded).await {
             let _ = self.disk.remove_file(&temporary).await;
             // Nothing depends on the file yet, so the journal remains writable.
             return Err(error);
@@ -511,18 +516,18 @@ impl<D: Disk> Journal<D> {
         let path = self.path(&segment.name());
         let opened = async {
             self.disk.rename(&temporary, &path).await?;
-            self.disk.sync_dir(&self.folder).await?;
+            self.disk.sync_dir(&self.dir).await?;
             self.disk.open(&path, OpenMode::WriteDurable).await
         };
-        let refuses = RefusesOnDrop { journal: self };
-        let file = opened.await.map_err(|error| self.refuse(error))?;
-        std::mem::forget(refuses);
-        let active = Active {
+        let read_only_guard = ReadOnlyGuard { journal: self };
+        let file = opened.await.map_err(|error| self.handle_io_error(error))?;
+        std::mem::forget(read_only_guard);
+        let active = ActiveSegment {
             segment,
             file: Rc::new(file),
-            at: used_bytes,
+            offset: used_bytes,
             is_growing: true,
-            has_reserve: true,
+            is_space_checked: true,
             is_abandoned: false,
         };
         {
@@ -540,17 +545,26 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    async fn write_snapshot_file(&self, path: &str, id: SegmentId, packed: Vec<Packed>) -> Result<()> {
-        let durable = id.first + packed.len() as u64 - 1;
+    async fn write_snapshot_file(
+        &self,
+        path: &str,
+        id: SegmentId,
+        encoded: Vec<EncodedRecord>,
+    ) -> Result<()> {
+        let durable = id.first_sequence + encoded.len() as u64 - 1;
         // A leftover file with this name could be longer than the new snapshot.
         self.disk.remove_file(path).await?;
         let file = self.disk.open(path, OpenMode::Write).await?;
         let mut at = 0;
-        for (position, packed) in packed.into_iter().enumerate() {
+        for (position, encoded) in encoded.into_iter().enumerate() {
             // The file gets its final name only after all its records are durable.
-            let place = Place { sequence: id.first + position as u64, epoch: id.epoch, durable };
-            let length = packed.padded_len() as u64;
-            file.write_at(at, packed.seal(place)).await?;
+            let record_position = RecordPosition {
+                sequence: id.first_sequence + position as u64,
+                epoch: id.epoch,
+                durable_sequence: durable,
+            };
+            let length = encoded.padded_len() as u64;
+            file.write_at(at, encoded.seal(record_position)).await?;
             at += length;
         }
         file.sync().await?;
@@ -564,21 +578,21 @@ impl<D: Disk> Journal<D> {
         let oldest = state.sealed.front()?;
         // Never release the newest segment, because its name preserves the sequence.
         let next = state.sealed.get(1).or(state.active.as_ref().map(|active| &active.segment))?;
-        (next.id.first <= below).then_some(*oldest)
+        (next.id.first_sequence <= below).then_some(*oldest)
     }
 
     async fn recycle(&self, segment: &Segment) -> Result<()> {
         let spare = self.path(&spare_name(segment.id.epoch));
         self.disk.rename(&self.path(&segment.name()), &spare).await?;
-        self.disk.sync_dir(&self.folder).await
+        self.disk.sync_dir(&self.dir).await
     }
 
     async fn remove(&self, segment: &Segment) -> Result<()> {
-        match segment.is_damaged {
-            true => quarantine(&self.disk, &self.folder, &segment.name()).await?,
+        match segment.is_corrupt {
+            true => quarantine(&self.disk, &self.dir, &segment.name()).await?,
             false => self.disk.remove_file(&self.path(&segment.name())).await?,
         }
-        self.disk.sync_dir(&self.folder).await
+        self.disk.sync_dir(&self.dir).await
     }
 
     async fn remove_superseded(&self) -> Result<()> {
@@ -587,37 +601,37 @@ impl<D: Disk> Journal<D> {
                 return Ok(());
             };
             self.check_writable()?;
-            self.remove(&segment).await.map_err(|error| self.refuse(error))?;
+            self.remove(&segment).await.map_err(|error| self.handle_io_error(error))?;
             self.state.borrow_mut().superseded.pop();
         }
     }
 
     // The following methods require no lock.
 
-    fn take_epoch(&self) -> u64 {
+    fn allocate_epoch(&self) -> u64 {
         let mut state = self.state.borrow_mut();
         state.next_epoch += 1;
         state.next_epoch - 1
     }
 
-    async fn check_room(&self, wanted: u64) -> Result<()> {
+    async fn check_free_space(&self, required_bytes: u64) -> Result<()> {
         let free_bytes = self.disk.free_bytes().await?;
-        match free_bytes < wanted + self.options.free_bytes_min {
+        match free_bytes < required_bytes + self.options.free_bytes_min {
             true => Err(Error::DiskFull { free_bytes }),
             false => Ok(()),
         }
     }
 
     fn check_writable(&self) -> Result<()> {
-        match &self.state.borrow().refusal {
+        match &self.state.borrow().write_error {
             None => Ok(()),
-            Some(refusal) => Err(refusal.clone()),
+            Some(error) => Err(error.clone()),
         }
     }
 
     /// Handles a failed write, sync or directory operation, and returns the error to report. The journal
     /// becomes read-only unless the cause is a full disk, file descriptor exhaustion or a failed removal.
-    fn refuse(&self, error: Error) -> Error {
+    fn handle_io_error(&self, error: Error) -> Error {
         match error {
             Error::DiskFull { .. } => return error,
             _ if error.is_failed_removal() => return error,
@@ -626,13 +640,13 @@ impl<D: Disk> Journal<D> {
             }
             _ => {}
         }
-        let reason = format!("journal {}: {error}", self.folder);
-        let refusal = Error::ReadOnly { reason };
-        self.state.borrow_mut().refusal.get_or_insert(refusal).clone()
+        let reason = format!("journal {}: {error}", self.dir);
+        let read_only = Error::ReadOnly { reason };
+        self.state.borrow_mut().write_error.get_or_insert(read_only).clone()
     }
 
     fn path(&self, name: &str) -> String {
-        format!("{}/{name}", self.folder)
+        format!("{}/{name}", self.dir)
     }
 }
 
@@ -640,7 +654,7 @@ impl<D: Disk> Journal<D> {
 ///
 /// A failed or canceled write may still reach the disk, so nothing else may be written to that file. An
 /// interrupted rollover may have created the next segment, whose name excludes later sequences from this one.
-struct AbandonsOnDrop<'a, D: Disk> {
+struct AbandonSegmentGuard<'a, D: Disk> {
     journal: &'a Journal<D>,
 }
 
@@ -648,18 +662,18 @@ struct AbandonsOnDrop<'a, D: Disk> {
 ///
 /// An interrupted snapshot may already have its final name. Replay would then ignore any records appended to
 /// the previous segment.
-struct RefusesOnDrop<'a, D: Disk> {
+struct ReadOnlyGuard<'a, D: Disk> {
     journal: &'a Journal<D>,
 }
 
-impl<D: Disk> Drop for RefusesOnDrop<'_, D> {
+impl<D: Disk> Drop for ReadOnlyGuard<'_, D> {
     fn drop(&mut self) {
-        let reason = format!("journal {}: a snapshot was interrupted", self.journal.folder);
-        self.journal.state.borrow_mut().refusal.get_or_insert(Error::ReadOnly { reason });
+        let reason = format!("journal {}: a snapshot was interrupted", self.journal.dir);
+        self.journal.state.borrow_mut().write_error.get_or_insert(Error::ReadOnly { reason });
     }
 }
 
-impl<D: Disk> Drop for AbandonsOnDrop<'_, D> {
+impl<D: Disk> Drop for AbandonSegmentGuard<'_, D> {
     fn drop(&mut self) {
         if let Some(active) = &mut self.journal.state.borrow_mut().active {
             active.is_abandoned = true;

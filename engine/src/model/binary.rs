@@ -19,25 +19,25 @@ pub struct Malformed(pub &'static str);
 
 /// A type with a binary encoding. `put` appends the encoding, and `take` decodes a value and advances the
 /// input.
-pub trait Coded: Sized {
+pub trait BinaryCodec: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
 /// Decodes one value. Fails if any bytes remain.
-pub fn whole<T: Coded>(mut bytes: &[u8]) -> Result<T, Malformed> {
+pub fn decode_exact<T: BinaryCodec>(mut bytes: &[u8]) -> Result<T, Malformed> {
     let value = T::take(&mut bytes)?;
     if bytes.is_empty() { Ok(value) } else { Err(Malformed("trailing bytes")) }
 }
 
 /// Encodes one value into a new buffer.
-pub fn bytes_of<T: Coded>(value: &T) -> Vec<u8> {
+pub fn encode<T: BinaryCodec>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
     value.put(&mut out);
     out
 }
 
-impl Coded for u64 {
+impl BinaryCodec for u64 {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, *self);
     }
@@ -47,7 +47,7 @@ impl Coded for u64 {
     }
 }
 
-impl Coded for u32 {
+impl BinaryCodec for u32 {
     fn put(&self, out: &mut Vec<u8>) {
         u64::from(*self).put(out);
     }
@@ -57,7 +57,7 @@ impl Coded for u32 {
     }
 }
 
-impl Coded for i64 {
+impl BinaryCodec for i64 {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, zigzag(*self));
     }
@@ -67,7 +67,7 @@ impl Coded for i64 {
     }
 }
 
-impl Coded for bool {
+impl BinaryCodec for bool {
     fn put(&self, out: &mut Vec<u8>) {
         out.push(u8::from(*self));
     }
@@ -81,7 +81,7 @@ impl Coded for bool {
     }
 }
 
-impl Coded for Vec<u8> {
+impl BinaryCodec for Vec<u8> {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
         out.extend_from_slice(self);
@@ -95,7 +95,7 @@ impl Coded for Vec<u8> {
     }
 }
 
-impl Coded for String {
+impl BinaryCodec for String {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
         out.extend_from_slice(self.as_bytes());
@@ -106,7 +106,7 @@ impl Coded for String {
     }
 }
 
-impl<T: Coded> Coded for Option<T> {
+impl<T: BinaryCodec> BinaryCodec for Option<T> {
     fn put(&self, out: &mut Vec<u8>) {
         self.is_some().put(out);
         if let Some(value) = self {
@@ -120,7 +120,7 @@ impl<T: Coded> Coded for Option<T> {
 }
 
 /// Each item takes at least one byte, so a corrupt count cannot cause a large allocation.
-impl<T: Coded> Coded for Vec<T> {
+impl<T: BinaryCodec> BinaryCodec for Vec<T> {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
         self.iter().for_each(|item| item.put(out));
@@ -135,18 +135,18 @@ impl<T: Coded> Coded for Vec<T> {
     }
 }
 
-impl<A: Coded, B: Coded> Coded for (A, B) {
+impl<A: BinaryCodec, B: BinaryCodec> BinaryCodec for (A, B) {
     fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
         self.1.put(out);
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok((Coded::take(bytes)?, Coded::take(bytes)?))
+        Ok((BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?))
     }
 }
 
-impl<A: Coded, B: Coded, C: Coded> Coded for (A, B, C) {
+impl<A: BinaryCodec, B: BinaryCodec, C: BinaryCodec> BinaryCodec for (A, B, C) {
     fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
         self.1.put(out);
@@ -154,11 +154,11 @@ impl<A: Coded, B: Coded, C: Coded> Coded for (A, B, C) {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok((Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?))
+        Ok((BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?))
     }
 }
 
-impl<T: Coded> Coded for Arc<T> {
+impl<T: BinaryCodec> BinaryCodec for Arc<T> {
     fn put(&self, out: &mut Vec<u8>) {
         T::put(self, out);
     }
@@ -174,9 +174,9 @@ pub fn take_byte(bytes: &mut &[u8]) -> Result<u8, Malformed> {
     Ok(*byte)
 }
 
-macro_rules! coded_id {
+macro_rules! binary_id {
     ($($id:ident),*) => {
-        $(impl Coded for $id {
+        $(impl BinaryCodec for $id {
             fn put(&self, out: &mut Vec<u8>) {
                 self.0.put(out);
             }
@@ -190,15 +190,15 @@ macro_rules! coded_id {
 
 /// Implements `BinaryCodec` for a struct by encoding the listed fields in order.
 #[macro_export]
-macro_rules! coded_struct {
+macro_rules! binary_struct {
     ($type:ty { $($field:ident),* $(,)? }) => {
-        impl $crate::model::binary::Coded for $type {
+        impl $crate::model::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
-                $($crate::model::binary::Coded::put(&self.$field, out);)*
+                $($crate::model::binary::BinaryCodec::put(&self.$field, out);)*
             }
 
             fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
-                $(let $field = $crate::model::binary::Coded::take(bytes)?;)*
+                $(let $field = $crate::model::binary::BinaryCodec::take(bytes)?;)*
                 Ok(Self { $($field),* })
             }
         }
@@ -207,9 +207,9 @@ macro_rules! coded_struct {
 
 /// Implements `BinaryCodec` for a fieldless enum, using the given one-byte tags.
 #[macro_export]
-macro_rules! coded_enum {
+macro_rules! binary_enum {
     ($type:ident { $($number:literal => $variant:ident),* $(,)? }) => {
-        impl $crate::model::binary::Coded for $type {
+        impl $crate::model::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 out.push(match self { $($type::$variant => $number),* });
             }
@@ -224,5 +224,5 @@ macro_rules! coded_enum {
     };
 }
 
-coded_id!(DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId);
-crate::coded_struct!(TimeRange { start, end });
+binary_id!(DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId);
+crate::binary_struct!(TimeRange { start, end });

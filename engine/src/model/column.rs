@@ -54,7 +54,7 @@ impl Bitmap {
     }
 
     /// Returns a copy of bits `start..end`.
-    pub fn part(&self, start: usize, end: usize) -> Self {
+    pub fn slice(&self, start: usize, end: usize) -> Self {
         let (first, shift, len) = (start / 64, start % 64, end - start);
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
         let mut words: Vec<u64> = (first..first + len.div_ceil(64))
@@ -69,10 +69,10 @@ impl Bitmap {
     /// Iterates over the positions of the set bits in ascending order.
     pub fn ones(&self) -> impl Iterator<Item = usize> {
         self.words.iter().enumerate().flat_map(|(at, word)| {
-            let mut left = *word;
+            let mut remaining = *word;
             std::iter::from_fn(move || {
-                let bit = left.trailing_zeros() as usize;
-                left &= left.wrapping_sub(1);
+                let bit = remaining.trailing_zeros() as usize;
+                remaining &= remaining.wrapping_sub(1);
                 (bit < 64).then_some(64 * at + bit)
             })
         })
@@ -156,7 +156,7 @@ impl Column {
     }
 
     /// Creates a column that contains a single value.
-    pub fn of(value: &Value) -> Self {
+    pub fn from_value(value: &Value) -> Self {
         let mut column = Self::empty(value.field_type());
         column.push(Some(value));
         column
@@ -284,20 +284,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_bitmap_has_its_bits_and_no_others() {
+    fn bitmap_slice_has_exactly_the_bits_in_range() {
         let mut bits = Bitmap::default();
         (0..200).for_each(|at| bits.push(at % 3 == 0 || at % 7 == 0));
         for (start, end) in [(0, 200), (0, 0), (5, 5), (1, 2), (63, 65), (64, 128), (60, 190), (130, 200)] {
             let mut part = Bitmap::default();
             (start..end).for_each(|at| part.push(bits.get(at)));
-            assert_eq!(bits.part(start, end), part, "{start} to {end}");
+            assert_eq!(bits.slice(start, end), part, "{start} to {end}");
             assert_eq!(part.ones().collect::<Vec<_>>().len(), part.count());
             assert!(part.ones().all(|at| part.get(at)));
         }
     }
 
     #[test]
-    fn a_column_of_absent_values_is_one_that_got_them_one_by_one() {
+    fn absent_column_equals_repeated_push_of_none() {
         let types = [
             FieldType::Float,
             FieldType::Integer,

@@ -11,7 +11,7 @@
 //! Decoding validates that there is one slot per row, that string offsets are in bounds, and that no bit is
 //! set past the last row.
 
-use super::binary::{Coded, Malformed, take_byte};
+use super::binary::{BinaryCodec, Malformed, take_byte};
 use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
 /// A number with a fixed-width encoding.
@@ -60,7 +60,7 @@ fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malfo
     Ok(taken)
 }
 
-impl Coded for FieldType {
+impl BinaryCodec for FieldType {
     fn put(&self, out: &mut Vec<u8>) {
         out.push(*self as u8);
     }
@@ -71,7 +71,7 @@ impl Coded for FieldType {
 }
 
 /// Encoded as the type followed by the value.
-impl Coded for Value {
+impl BinaryCodec for Value {
     fn put(&self, out: &mut Vec<u8>) {
         self.field_type().put(out);
         match self {
@@ -86,15 +86,15 @@ impl Coded for Value {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match FieldType::take(bytes)? {
             FieldType::Float => Self::Float(take_numbers(bytes, 1)?[0]),
-            FieldType::Integer => Self::Integer(Coded::take(bytes)?),
-            FieldType::Unsigned => Self::Unsigned(Coded::take(bytes)?),
-            FieldType::Boolean => Self::Boolean(Coded::take(bytes)?),
-            FieldType::String => Self::String(Coded::take(bytes)?),
+            FieldType::Integer => Self::Integer(BinaryCodec::take(bytes)?),
+            FieldType::Unsigned => Self::Unsigned(BinaryCodec::take(bytes)?),
+            FieldType::Boolean => Self::Boolean(BinaryCodec::take(bytes)?),
+            FieldType::String => Self::String(BinaryCodec::take(bytes)?),
         })
     }
 }
 
-impl Coded for Column {
+impl BinaryCodec for Column {
     fn put(&self, out: &mut Vec<u8>) {
         self.field_type().put(out);
         (self.len() as u64).put(out);
@@ -107,9 +107,9 @@ impl Coded for Column {
             ColumnData::Integer(values) => put_numbers(out, values),
             ColumnData::Unsigned(values) => put_numbers(out, values),
             ColumnData::Boolean(values) => out.extend(values.iter().map(|value| u8::from(*value))),
-            ColumnData::String(texts) => {
-                put_numbers(out, &texts.ends);
-                out.extend_from_slice(&texts.bytes);
+            ColumnData::String(strings) => {
+                put_numbers(out, &strings.ends);
+                out.extend_from_slice(&strings.bytes);
             }
         }
     }
@@ -134,8 +134,8 @@ impl Coded for Column {
                 if !ends.is_sorted() {
                     return Err(Malformed("string offsets"));
                 }
-                let texts = take_bytes(bytes, ends.last().map_or(0, |end| *end as usize))?.to_vec();
-                ColumnData::String(StringColumn { ends, bytes: texts })
+                let strings = take_bytes(bytes, ends.last().map_or(0, |end| *end as usize))?.to_vec();
+                ColumnData::String(StringColumn { ends, bytes: strings })
             }
         };
         Ok(Self { data, present })
@@ -144,6 +144,7 @@ impl Coded for Column {
 
 fn take_bitmap(bytes: &mut &[u8], rows: usize) -> Result<Bitmap, Malformed> {
     let words: Vec<u64> = take_numbers(bytes, rows.div_ceil(64))?;
-    let is_beyond = !rows.is_multiple_of(64) && words.last().is_some_and(|word| word >> (rows % 64) != 0);
-    if is_beyond { Err(Malformed("bitmap")) } else { Ok(Bitmap { words, len: rows }) }
+    let has_excess_bits =
+        !rows.is_multiple_of(64) && words.last().is_some_and(|word| word >> (rows % 64) != 0);
+    if has_excess_bits { Err(Malformed("bitmap")) } else { Ok(Bitmap { words, len: rows }) }
 }

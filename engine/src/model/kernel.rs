@@ -25,7 +25,7 @@ const LANES: usize = 16;
 pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
     match present {
         None => rows.len(),
-        Some(bits) => words_of(bits, rows).map(|(_, word)| word.count_ones() as usize).sum(),
+        Some(bits) => masked_words(bits, rows).map(|(_, word)| word.count_ones() as usize).sum(),
     }
 }
 
@@ -33,7 +33,7 @@ pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
 pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => (!rows.is_empty()).then_some(rows.start),
-        Some(bits) => words_of(bits, rows)
+        Some(bits) => masked_words(bits, rows)
             .find(|(_, word)| *word != 0)
             .map(|(base, word)| base + word.trailing_zeros() as usize),
     }
@@ -43,7 +43,7 @@ pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usi
 pub fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => rows.end.checked_sub(1).filter(|_| !rows.is_empty()),
-        Some(bits) => words_of(bits, rows)
+        Some(bits) => masked_words(bits, rows)
             .rev()
             .find(|(_, word)| *word != 0)
             .map(|(base, word)| base + 63 - word.leading_zeros() as usize),
@@ -56,7 +56,7 @@ pub fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: 
     match present {
         None => rows.for_each(each),
         Some(bits) => {
-            for (base, mut word) in words_of(bits, rows) {
+            for (base, mut word) in masked_words(bits, rows) {
                 while word != 0 {
                     each(base + word.trailing_zeros() as usize);
                     word &= word - 1;
@@ -68,7 +68,7 @@ pub fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: 
 
 /// Iterates over the bitmap words that overlap `rows`. Yields each word's first row and the word masked to
 /// `rows`.
-fn words_of(bits: &Bitmap, rows: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> + '_ {
+fn masked_words(bits: &Bitmap, rows: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> + '_ {
     let words = if rows.is_empty() { 0..0 } else { rows.start / 64..rows.end.div_ceil(64) };
     words.map(move |at| {
         let base = at * 64;
@@ -95,10 +95,10 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
         None if count < LONG_SUM => Some(values[rows].iter().fold(-0.0, |sum, value| sum + value)),
         None => {
             let mut sums = [-0.0; LANES];
-            let (turns, rest) = values[rows].as_chunks::<LANES>();
-            for turn in turns {
+            let (chunks, rest) = values[rows].as_chunks::<LANES>();
+            for chunk in chunks {
                 for lane in 0..LANES {
-                    sums[lane] += turn[lane];
+                    sums[lane] += chunk[lane];
                 }
             }
             sums.iter_mut().zip(rest).for_each(|(sum, value)| *sum += value);
@@ -133,34 +133,37 @@ fn sum_of_lanes(mut sums: [f64; LANES]) -> f64 {
 }
 
 /// Number of ranges that [`sum_float_ranges`] sums at once.
-pub const TOGETHER: usize = 4;
+pub const INTERLEAVED_RANGES: usize = 4;
 
 /// Computes [`sum_floats`] for several ranges without absent values. An empty range sums to `-0.0`.
-pub fn sums_of_floats(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETHER] {
+pub fn sum_float_ranges(
+    values: &[f64],
+    rows: &[Range<usize>; INTERLEAVED_RANGES],
+) -> [f64; INTERLEAVED_RANGES] {
     if rows.iter().any(|rows| rows.len() >= LONG_SUM) {
         return rows.clone().map(|rows| sum_floats(values, None, rows).unwrap_or(-0.0));
     }
-    sums_in_step(values, rows)
+    sum_interleaved(values, rows)
 }
 
 /// Sums each range from left to right. Additions within a range depend on each other, so the ranges are
 /// interleaved to keep the CPU busy.
-fn sums_in_step(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETHER] {
+fn sum_interleaved(values: &[f64], rows: &[Range<usize>; INTERLEAVED_RANGES]) -> [f64; INTERLEAVED_RANGES] {
     let mut rest = rows.clone().map(|rows| &values[rows]);
-    let mut sums = [-0.0; TOGETHER];
+    let mut sums = [-0.0; INTERLEAVED_RANGES];
     loop {
-        let mut open = [0; TOGETHER];
+        let mut active = [0; INTERLEAVED_RANGES];
         let mut count = 0;
-        for at in (0..TOGETHER).filter(|at| !rest[*at].is_empty()) {
-            open[count] = at;
+        for at in (0..INTERLEAVED_RANGES).filter(|at| !rest[*at].is_empty()) {
+            active[count] = at;
             count += 1;
         }
-        match open {
+        match active {
             _ if count == 0 => return sums,
-            [a, ..] if count == 1 => add_together([a], &mut rest, &mut sums),
-            [a, b, ..] if count == 2 => add_together([a, b], &mut rest, &mut sums),
-            [a, b, c, _] if count == 3 => add_together([a, b, c], &mut rest, &mut sums),
-            all => add_together(all, &mut rest, &mut sums),
+            [a, ..] if count == 1 => add_in_lockstep([a], &mut rest, &mut sums),
+            [a, b, ..] if count == 2 => add_in_lockstep([a, b], &mut rest, &mut sums),
+            [a, b, c, _] if count == 3 => add_in_lockstep([a, b, c], &mut rest, &mut sums),
+            all => add_in_lockstep(all, &mut rest, &mut sums),
         }
     }
 }
@@ -168,20 +171,20 @@ fn sums_in_step(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETH
 /// Advances the ranges listed in `lanes` in lockstep until the shortest is exhausted.
 #[inline]
 #[expect(clippy::needless_range_loop, reason = "the index is shared by all slices")]
-fn add_together<const N: usize>(
+fn add_in_lockstep<const N: usize>(
     lanes: [usize; N],
-    rest: &mut [&[f64]; TOGETHER],
-    sums: &mut [f64; TOGETHER],
+    rest: &mut [&[f64]; INTERLEAVED_RANGES],
+    sums: &mut [f64; INTERLEAVED_RANGES],
 ) {
     let shortest = lanes.iter().map(|lane| rest[*lane].len()).min().unwrap_or(0);
-    let pieces = lanes.map(|lane| &rest[lane][..shortest]);
-    let mut held = lanes.map(|lane| sums[lane]);
+    let slices = lanes.map(|lane| &rest[lane][..shortest]);
+    let mut partial_sums = lanes.map(|lane| sums[lane]);
     for at in 0..shortest {
         for lane in 0..N {
-            held[lane] += pieces[lane][at];
+            partial_sums[lane] += slices[lane][at];
         }
     }
-    for (lane, sum) in lanes.into_iter().zip(held) {
+    for (lane, sum) in lanes.into_iter().zip(partial_sums) {
         sums[lane] = sum;
         rest[lane] = &rest[lane][shortest..];
     }
@@ -246,13 +249,13 @@ impl Scalar for bool {
 
 /// Returns the first row with the minimum present value within `rows`.
 #[inline]
-pub fn least<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
+pub fn argmin<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     extreme(values, present, rows, |a, b| a < b)
 }
 
 /// Returns the first row with the maximum present value within `rows`.
 #[inline]
-pub fn greatest<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
+pub fn argmax<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     extreme(values, present, rows, |a, b| a > b)
 }
 
@@ -268,29 +271,29 @@ fn extreme<T: Scalar>(
     if present.is_some() {
         let mut best: Option<usize> = None;
         for_each_present(present, rows, |at| match best {
-            Some(held) if !replaces(values[at], values[held], &better) => {}
+            Some(current) if !replaces(values[at], values[current], &better) => {}
             _ => best = Some(at),
         });
         return best;
     }
     let slice = &values[rows.clone()];
-    let best = best_of(slice, &better)?;
+    let best = best_value(slice, &better)?;
     if let Some(at) = position_of(slice, best) {
         return Some(rows.start + at);
     }
     // The first value is NaN, so no comparison succeeded. Search again, preferring any number to NaN.
-    let mut held = 0;
+    let mut current = 0;
     for at in 1..slice.len() {
-        if replaces(slice[at], slice[held], &better) {
-            held = at;
+        if replaces(slice[at], slice[current], &better) {
+            current = at;
         }
     }
-    Some(rows.start + held)
+    Some(rows.start + current)
 }
 
 /// Returns the best value according to `better`. If the first value is NaN, returns NaN.
 #[inline]
-fn best_of<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
+fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
     let mut best = *slice.first()?;
     if T::IS_TOTAL {
         return Some(slice.iter().fold(best, |best, value| if better(*value, best) { *value } else { best }));
@@ -310,27 +313,27 @@ fn best_of<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> 
 
 /// Returns the first position of `target`, testing a whole chunk at a time.
 #[inline]
-fn position_of<T: Copy + PartialEq>(slice: &[T], wanted: T) -> Option<usize> {
+fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
     let (chunks, tail) = slice.as_chunks::<LANES>();
-    let has = |chunk: &[T; LANES]| chunk.iter().fold(false, |found, value| found | (*value == wanted));
+    let has = |chunk: &[T; LANES]| chunk.iter().fold(false, |found, value| found | (*value == target));
     let before = chunks.iter().position(has).unwrap_or(chunks.len()) * LANES;
-    let near = if before < slice.len() - tail.len() { &slice[before..before + LANES] } else { tail };
-    Some(before + near.iter().position(|value| *value == wanted)?)
+    let candidates = if before < slice.len() - tail.len() { &slice[before..before + LANES] } else { tail };
+    Some(before + candidates.iter().position(|value| *value == target)?)
 }
 
 /// Returns the maximum of a dense slice if `is_max` is set, otherwise the minimum. Returns `None` if the
 /// slice is empty or starts with NaN.
 #[inline]
-pub fn extreme_value<T: Scalar>(slice: &[T], is_greatest: bool) -> Option<T> {
-    let best = if is_greatest { best_of(slice, &|a, b| a > b) } else { best_of(slice, &|a, b| a < b) };
+pub fn extreme_value<T: Scalar>(slice: &[T], is_max: bool) -> Option<T> {
+    let best = if is_max { best_value(slice, &|a, b| a > b) } else { best_value(slice, &|a, b| a < b) };
     best.filter(|best| best.partial_cmp(best).is_some())
 }
 
 /// Returns whether `new` is better than `current`, or is a number while `current` is NaN.
 #[inline]
 #[expect(clippy::eq_op, reason = "only a NaN differs from itself")]
-fn replaces<T: Scalar>(new: T, held: T, better: &impl Fn(T, T) -> bool) -> bool {
-    better(new, held) || (held != held && new == new)
+fn replaces<T: Scalar>(new: T, current: T, better: &impl Fn(T, T) -> bool) -> bool {
+    better(new, current) || (current != current && new == new)
 }
 
 #[cfg(test)]
@@ -340,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_float_sum_goes_from_left_to_right_and_keeps_the_sign_of_zero() {
+    fn float_sum_is_left_to_right_and_keeps_negative_zero() {
         let values = [0.1, 0.2, 0.3, 1e16, -1e16];
         let mut want = 0.1;
         for value in &values[1..] {
@@ -353,7 +356,7 @@ mod tests {
     }
 
     /// Reference implementation of the summation order in the module docs.
-    fn sum_by_rule(values: &[f64]) -> Option<f64> {
+    fn reference_sum(values: &[f64]) -> Option<f64> {
         let plain = |values: &[f64]| values.iter().fold(-0.0, |sum, value| sum + value);
         let lane = |lane: usize| values.iter().skip(lane).step_by(16).fold(-0.0, |sum, value| sum + value);
         let four = |from: usize| (lane(from) + lane(from + 8)) + (lane(from + 4) + lane(from + 12));
@@ -371,10 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn a_nan_never_wins_over_a_number() {
-        assert_eq!(least(&[f64::NAN, 3.0, 2.0, 2.0], None, 0..4), Some(2));
-        assert_eq!(greatest(&[f64::NAN, 3.0, f64::NAN], Some(&Bitmap::filled(3, true)), 0..3), Some(1));
-        assert_eq!(least(&[f64::NAN], None, 0..1), Some(0));
+    fn min_and_max_prefer_numbers_to_nan() {
+        assert_eq!(argmin(&[f64::NAN, 3.0, 2.0, 2.0], None, 0..4), Some(2));
+        assert_eq!(argmax(&[f64::NAN, 3.0, f64::NAN], Some(&Bitmap::filled(3, true)), 0..3), Some(1));
+        assert_eq!(argmin(&[f64::NAN], None, 0..1), Some(0));
         assert_eq!(extreme_value(&[f64::NAN, 3.0], true), None, "a leading NaN needs the slow path");
         assert_eq!(extreme_value(&[2.0, f64::NAN, 3.0], true), Some(3.0));
         assert_eq!(extreme_value(&[4i64, 1, 9, 1], false), Some(1));
@@ -394,33 +397,33 @@ mod tests {
             let end = bounds.1.min(rows.len());
             let range = bounds.0.min(end)..end;
             let present = (!dense).then_some(&bits);
-            let there: Vec<usize> = range.clone().filter(|at| dense || rows[*at].1).collect();
-            prop_assert_eq!(count_present(present, range.clone()), there.len());
-            prop_assert_eq!(first_present(present, range.clone()), there.first().copied());
-            prop_assert_eq!(last_present(present, range.clone()), there.last().copied());
-            let sum = (!there.is_empty()).then(|| there.iter().map(|at| values[*at]).sum::<i64>());
+            let present_rows: Vec<usize> = range.clone().filter(|at| dense || rows[*at].1).collect();
+            prop_assert_eq!(count_present(present, range.clone()), present_rows.len());
+            prop_assert_eq!(first_present(present, range.clone()), present_rows.first().copied());
+            prop_assert_eq!(last_present(present, range.clone()), present_rows.last().copied());
+            let sum = (!present_rows.is_empty()).then(|| present_rows.iter().map(|at| values[*at]).sum::<i64>());
             prop_assert_eq!(sum_integers(&values, present, range.clone()), sum);
-            let least_at = there.iter().copied().min_by_key(|at| (values[*at], *at));
-            prop_assert_eq!(least(&values, present, range.clone()), least_at);
-            let greatest_at = there.iter().copied().max_by_key(|at| (values[*at], usize::MAX - *at));
-            prop_assert_eq!(greatest(&values, present, range.clone()), greatest_at);
+            let min_at = present_rows.iter().copied().min_by_key(|at| (values[*at], *at));
+            prop_assert_eq!(argmin(&values, present, range.clone()), min_at);
+            let max_at = present_rows.iter().copied().max_by_key(|at| (values[*at], usize::MAX - *at));
+            prop_assert_eq!(argmax(&values, present, range.clone()), max_at);
             let floats: Vec<f64> = values.iter().map(|value| *value as f64 / 3.0).collect();
-            prop_assert_eq!(least(&floats, present, range.clone()), least_at);
-            let summed: Vec<f64> = there.iter().map(|at| floats[*at]).collect();
+            prop_assert_eq!(argmin(&floats, present, range.clone()), min_at);
+            let summed: Vec<f64> = present_rows.iter().map(|at| floats[*at]).collect();
             let sum = sum_floats(&floats, present, range).map(f64::to_bits);
-            prop_assert_eq!(sum, sum_by_rule(&summed).map(f64::to_bits));
+            prop_assert_eq!(sum, reference_sum(&summed).map(f64::to_bits));
         }
 
         #[test]
-        fn sums_of_several_ranges_are_those_of_each_bit_for_bit(
+        fn interleaved_sums_match_individual_sums_exactly(
             values in prop::collection::vec(-1e9f64..1e9, 1..1_200),
-            bounds: [(prop::sample::Index, prop::sample::Index); TOGETHER],
+            bounds: [(prop::sample::Index, prop::sample::Index); INTERLEAVED_RANGES],
         ) {
             let rows = bounds.map(|(a, b)| {
                 let (a, b) = (a.index(values.len() + 1), b.index(values.len() + 1));
                 a.min(b)..a.max(b)
             });
-            let sums = sums_of_floats(&values, &rows);
+            let sums = sum_float_ranges(&values, &rows);
             for (sum, rows) in sums.into_iter().zip(rows) {
                 prop_assert_eq!(sum.to_bits(), sum_floats(&values, None, rows).unwrap_or(-0.0).to_bits());
             }

@@ -4,16 +4,16 @@
 //! after newer rows of the other.
 
 use super::column::{Bitmap, Column, ColumnData, StringColumn};
-use super::row_order::place_after;
+use super::row_order::partition_point_from_end;
 use super::rows::Rows;
 
 /// Maximum number of rows moved per added row. Beyond this, it is cheaper to sort the rows before decoding
 /// them.
-const MOVED_PER_ROW: usize = 4;
+const MOVES_PER_ROW: usize = 4;
 
 /// A rotation that swaps rows `start..middle` with rows `middle..end`.
 #[derive(Debug, Clone, Copy)]
-struct Turn {
+struct Rotation {
     start: usize,
     middle: usize,
     end: usize,
@@ -24,16 +24,16 @@ impl Rows {
     ///
     /// Returns the first row that moved, or `start` if that is lower. Returns `None` if too many rows would
     /// have to move. The rows are then inconsistent and must be discarded.
-    pub(crate) fn bring_in(&mut self, start: usize) -> Option<usize> {
-        let turns = self.turn_times(start)?;
-        self.columns.iter_mut().for_each(|column| column.turn(&turns));
-        Some(turns.iter().map(|turn| turn.start).min().map_or(start, |first| first.min(start)))
+    pub(crate) fn sort_appended(&mut self, start: usize) -> Option<usize> {
+        let rotations = self.rotate_times(start)?;
+        self.columns.iter_mut().for_each(|column| column.rotate(&rotations));
+        Some(rotations.iter().map(|rotation| rotation.start).min().map_or(start, |first| first.min(start)))
     }
 
-    fn turn_times(&mut self, from: usize) -> Option<Vec<Turn>> {
+    fn rotate_times(&mut self, from: usize) -> Option<Vec<Rotation>> {
         let times = &mut self.times;
-        let mut turns = Vec::new();
-        let mut moves_left = MOVED_PER_ROW * (times.len() - from);
+        let mut rotations = Vec::new();
+        let mut moves_left = MOVES_PER_ROW * (times.len() - from);
         let mut middle = from.max(1);
         while middle < times.len() {
             let time = times[middle];
@@ -41,53 +41,53 @@ impl Rows {
                 middle += 1;
                 continue;
             }
-            let start = place_after(&times[..middle], |before| before <= time);
+            let start = partition_point_from_end(&times[..middle], |before| before <= time);
             let mut end = middle + 1;
             while end < times.len() && times[end - 1] <= times[end] && times[end] < times[start] {
                 end += 1;
             }
             moves_left = moves_left.checked_sub(end - start)?;
-            let turn = Turn { start, middle, end };
-            rotate(times, turn);
-            turns.push(turn);
+            let rotation = Rotation { start, middle, end };
+            rotate(times, rotation);
+            rotations.push(rotation);
             middle = end;
         }
-        Some(turns)
+        Some(rotations)
     }
 }
 
-fn rotate<T>(values: &mut [T], Turn { start, middle, end }: Turn) {
+fn rotate<T>(values: &mut [T], Rotation { start, middle, end }: Rotation) {
     values[start..end].rotate_left(middle - start);
 }
 
 impl Column {
-    fn turn(&mut self, turns: &[Turn]) {
+    fn rotate(&mut self, rotations: &[Rotation]) {
         match &mut self.data {
-            ColumnData::Float(values) => turns.iter().for_each(|turn| rotate(values, *turn)),
-            ColumnData::Integer(values) => turns.iter().for_each(|turn| rotate(values, *turn)),
-            ColumnData::Unsigned(values) => turns.iter().for_each(|turn| rotate(values, *turn)),
-            ColumnData::Boolean(values) => turns.iter().for_each(|turn| rotate(values, *turn)),
-            ColumnData::String(values) => turns.iter().for_each(|turn| values.turn(*turn)),
+            ColumnData::Float(values) => rotations.iter().for_each(|rotation| rotate(values, *rotation)),
+            ColumnData::Integer(values) => rotations.iter().for_each(|rotation| rotate(values, *rotation)),
+            ColumnData::Unsigned(values) => rotations.iter().for_each(|rotation| rotate(values, *rotation)),
+            ColumnData::Boolean(values) => rotations.iter().for_each(|rotation| rotate(values, *rotation)),
+            ColumnData::String(values) => rotations.iter().for_each(|rotation| values.rotate(*rotation)),
         }
         if let Some(present) = &mut self.present {
-            turns.iter().for_each(|turn| present.turn(*turn));
+            rotations.iter().for_each(|rotation| present.rotate(*rotation));
         }
     }
 }
 
 impl StringColumn {
-    fn turn(&mut self, turn: Turn) {
+    fn rotate(&mut self, rotation: Rotation) {
         let start_of = |row: usize| row.checked_sub(1).map_or(0, |before| self.ends[before]);
-        let [start, middle, end] = [turn.start, turn.middle, turn.end].map(start_of);
+        let [start, middle, end] = [rotation.start, rotation.middle, rotation.end].map(start_of);
         self.bytes[start as usize..end as usize].rotate_left((middle - start) as usize);
-        self.ends[turn.start..turn.middle].iter_mut().for_each(|at| *at += end - middle);
-        self.ends[turn.middle..turn.end].iter_mut().for_each(|at| *at -= middle - start);
-        rotate(&mut self.ends, turn);
+        self.ends[rotation.start..rotation.middle].iter_mut().for_each(|at| *at += end - middle);
+        self.ends[rotation.middle..rotation.end].iter_mut().for_each(|at| *at -= middle - start);
+        rotate(&mut self.ends, rotation);
     }
 }
 
 impl Bitmap {
-    fn turn(&mut self, Turn { start, middle, end }: Turn) {
+    fn rotate(&mut self, Rotation { start, middle, end }: Rotation) {
         let mut bits: Vec<bool> = (start..end).map(|row| self.get(row)).collect();
         bits.rotate_left(middle - start);
         (start..end).zip(bits).for_each(|(row, bit)| self.set(row, bit));
@@ -105,7 +105,7 @@ mod tests {
 
     /// Builds rows whose values identify their original position. The string and boolean columns have absent
     /// values.
-    fn rows_of(times: &[i64]) -> Rows {
+    fn build_rows(times: &[i64]) -> Rows {
         let mut rows = Rows { times: times.to_vec(), ..Rows::default() };
         for (name, field_type) in
             [("i", FieldType::Integer), ("s", FieldType::String), ("b", FieldType::Boolean)]
@@ -132,7 +132,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_come_to_the_order_of_a_stable_sort_and_none_before_the_first_that_moved_changes(
+        fn sort_appended_is_stable_and_reports_first_moved_row(
             runs in prop::collection::vec((-12i64..12, 1i64..10), 1..20),
             before in 0usize..40,
         ) {
@@ -141,26 +141,26 @@ mod tests {
             let mut times: Vec<i64> = runs.collect();
             let before = before.min(times.len());
             times[..before].sort();
-            let former = rows_of(&times);
-            let mut rows = former.clone();
-            if let Some(first) = rows.bring_in(before) {
+            let original = build_rows(&times);
+            let mut rows = original.clone();
+            if let Some(first) = rows.sort_appended(before) {
                 let order = time_order(&times);
                 prop_assert_eq!(
                     read(&rows, 0..rows.len()),
-                    read(&former, order.into_iter().map(|at| at as usize))
+                    read(&original, order.into_iter().map(|at| at as usize))
                 );
-                prop_assert_eq!(read(&rows, 0..first), read(&former, 0..first));
+                prop_assert_eq!(read(&rows, 0..first), read(&original, 0..first));
                 prop_assert!(first <= before);
             }
         }
     }
 
     #[test]
-    fn a_late_run_goes_before_the_later_ones_and_rows_far_behind_all_others_are_left_to_a_sort() {
+    fn late_run_is_moved_but_very_late_row_needs_a_full_sort() {
         let run = |times: std::ops::Range<i64>| times.collect::<Vec<_>>();
-        let mut late = rows_of(&[run(0..100), run(200..300), run(100..200)].concat());
-        assert_eq!(late.bring_in(200), Some(100));
+        let mut late = build_rows(&[run(0..100), run(200..300), run(100..200)].concat());
+        assert_eq!(late.sort_appended(200), Some(100));
         assert_eq!(late.times, run(0..300));
-        assert_eq!(rows_of(&[run(1..1_000), vec![0]].concat()).bring_in(999), None);
+        assert_eq!(build_rows(&[run(1..1_000), vec![0]].concat()).sort_appended(999), None);
     }
 }

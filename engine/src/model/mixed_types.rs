@@ -11,10 +11,10 @@
 use hashbrown::{HashMap, HashSet};
 use smallvec::{SmallVec, smallvec};
 
-use super::rows::{Field, Rows, WALKED_MAX};
+use super::rows::{Field, LINEAR_SEARCH_MAX, Rows};
 
 /// Positions of the columns that share a name.
-pub(super) type SameName = SmallVec<[usize; 2]>;
+pub(super) type ColumnGroup = SmallVec<[usize; 2]>;
 
 impl Field {
     /// Returns whether `other` has the same name but a different type.
@@ -30,7 +30,7 @@ impl Rows {
         if fields.windows(2).all(|pair| pair[0].field_type == pair[1].field_type) {
             return false;
         }
-        if fields.len() <= WALKED_MAX {
+        if fields.len() <= LINEAR_SEARCH_MAX {
             return (1..fields.len())
                 .any(|at| fields[..at].iter().any(|field| field.is_retyped(&fields[at])));
         }
@@ -39,14 +39,14 @@ impl Rows {
     }
 
     /// Groups the columns by name, in the order in which the names first appear.
-    pub(super) fn columns_by_name(&self) -> Vec<SameName> {
+    pub(super) fn columns_by_name(&self) -> Vec<ColumnGroup> {
         if !self.has_mixed_types() {
             return (0..self.fields.len()).map(|at| smallvec![at]).collect();
         }
-        let (mut groups, mut group_of) = (Vec::<SameName>::new(), HashMap::new());
+        let (mut groups, mut group_of) = (Vec::<ColumnGroup>::new(), HashMap::new());
         for (at, field) in self.fields.iter().enumerate() {
             let group = *group_of.entry(&field.name).or_insert_with(|| {
-                groups.push(SameName::new());
+                groups.push(ColumnGroup::new());
                 groups.len() - 1
             });
             groups[group].push(at);
@@ -71,7 +71,7 @@ impl Rows {
                 mixed.iter().map(|columns| types(columns)).any(|[first, this]| first != this)
             };
             let end = (start + 1..self.len()).find(differs).unwrap_or(self.len());
-            let mut run = (start < end).then(|| self.part(start, end))?;
+            let mut run = (start < end).then(|| self.slice(start, end))?;
             run.drop_absent();
             start = end;
             Some(run)

@@ -34,6 +34,6 @@ pub use series_key::SeriesKey;
 pub use tag_filter::TagFilter;
 pub use tag_names::TagNames;
 pub use time::{TIME_MAX, TIME_MIN, TimeRange, Window};
-pub(crate) use time_order::TimeOrder;
-pub(crate) use union::in_parts;
+pub(crate) use time_order::IncrementalSort;
+pub(crate) use union::split_for_merge;
 pub use versions::Version;

@@ -12,16 +12,16 @@ const COPIED_PER_MOVE: usize = 8;
 /// Returns the indices of `times` sorted by timestamp. The sort is stable.
 pub(super) fn time_order(times: &[i64]) -> Vec<u32> {
     let mut order = Vec::with_capacity(times.len());
-    order_piece(times, 0..times.len() as u32, &mut order, &mut Vec::new());
+    sort_range(times, 0..times.len() as u32, &mut order, &mut Vec::new());
     order
 }
 
 /// Appends the indices in `range` to `order`, stably sorted by timestamp. `later` is a scratch buffer.
-pub(super) fn order_piece(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) {
+pub(super) fn sort_range(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) {
     let start = order.len();
-    if !order_runs(times, piece.clone(), order, later) {
+    if !merge_runs(times, range.clone(), order, later) {
         order.truncate(start);
-        order.extend(piece);
+        order.extend(range);
         order[start..].sort_by_key(|&at| times[at as usize]);
     }
 }
@@ -30,11 +30,11 @@ pub(super) fn order_piece(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>
 /// interleaved requests. Merges each run with the earlier rows that it overlaps.
 ///
 /// Returns false, leaving `order` incomplete, if that takes too many moves.
-fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) -> bool {
+fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) -> bool {
     let time = |at: u32| times[at as usize];
-    let Range { start: mut at, end: rows } = piece;
+    let Range { start: mut at, end: rows } = range;
     let start = order.len();
-    let mut moves_left = MOVES_PER_ROW * piece.len();
+    let mut moves_left = MOVES_PER_ROW * range.len();
     while at < rows {
         let first = time(at);
         let mut end = at + 1;
@@ -42,10 +42,10 @@ fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mu
             end += 1;
         }
         // Find the earlier rows that sort after the first row of this run.
-        let place = start + place_after(&order[start..], |other| time(other) <= first);
+        let split = start + partition_point_from_end(&order[start..], |other| time(other) <= first);
         later.clear();
-        later.extend_from_slice(&order[place..]);
-        order.truncate(place);
+        later.extend_from_slice(&order[split..]);
+        order.truncate(split);
         let mut waiting = later.as_slice();
         while let [other, rest @ ..] = waiting
             && at < end
@@ -71,7 +71,7 @@ fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mu
 }
 
 /// Returns the partition point of `is_not_after`, using an exponential search from the end of `ordered`.
-pub(super) fn place_after<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
+pub(super) fn partition_point_from_end<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
     let (mut high, mut step) = (ordered.len(), 1);
     while let Some(at) = high.checked_sub(step)
         && !is_not_after(ordered[at])
@@ -91,14 +91,14 @@ mod tests {
 
     fn order_of_runs(times: &[i64]) -> Option<Vec<u32>> {
         let mut order = Vec::new();
-        order_runs(times, 0..times.len() as u32, &mut order, &mut Vec::new()).then_some(order)
+        merge_runs(times, 0..times.len() as u32, &mut order, &mut Vec::new()).then_some(order)
     }
 
     #[test]
-    fn runs_are_merged_and_rows_of_one_time_keep_the_order_of_arrival() {
+    fn runs_are_merged_stably() {
         let run = |times: Range<i64>| times.collect::<Vec<_>>();
         let merged = |runs: &[Vec<i64>]| order_of_runs(&runs.concat());
-        let positions = |pieces: &[Range<u32>]| Some(pieces.iter().cloned().flatten().collect::<Vec<_>>());
+        let positions = |ranges: &[Range<u32>]| Some(ranges.iter().cloned().flatten().collect::<Vec<_>>());
         let (early, middle, late) = (run(0..10), run(10..20), run(20..30));
         assert_eq!(merged(&[middle.clone(), late.clone(), early.clone()]), positions(&[20..30, 0..20]));
         assert_eq!(merged(&[early, late.clone(), middle.clone()]), positions(&[0..10, 20..30, 10..20]));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_very_late_are_left_to_a_sort() {
+    fn very_late_rows_fall_back_to_a_sort() {
         assert_eq!(order_of_runs(&(0..1_000).rev().collect::<Vec<_>>()), None);
         let far_behind: Vec<i64> = (1_000..2_000).chain((0..100).rev()).collect();
         assert_eq!(order_of_runs(&far_behind), None);
@@ -127,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_way_to_order_rows_is_that_of_a_stable_sort(
+        fn both_strategies_match_a_stable_sort(
             runs in prop::collection::vec((0i64..60, 1i64..20), 1..20),
             singles in prop::collection::vec(0i64..60, 0..20),
         ) {

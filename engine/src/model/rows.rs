@@ -29,7 +29,7 @@ pub struct Rows {
 }
 
 /// Maximum number of fields for which a lookup uses a linear search.
-pub(super) const WALKED_MAX: usize = 16;
+pub(super) const LINEAR_SEARCH_MAX: usize = 16;
 
 /// Looks up fields by name. Uses a hash map if there are many, because a measurement may have thousands.
 pub enum FieldFinder<'a> {
@@ -39,7 +39,7 @@ pub enum FieldFinder<'a> {
 
 impl<'a> FieldFinder<'a> {
     pub fn new(fields: &'a [Field]) -> Self {
-        if fields.len() <= WALKED_MAX {
+        if fields.len() <= LINEAR_SEARCH_MAX {
             return Self::Few(fields);
         }
         Self::Many(fields.iter().enumerate().map(|(at, field)| (field.name.as_slice(), at)).collect())
@@ -109,7 +109,7 @@ impl Rows {
     }
 
     /// Sorts the rows by timestamp and merges rows with equal timestamps. The input must be in arrival order.
-    pub fn bring_to_order(&mut self) {
+    pub fn sort_and_deduplicate(&mut self) {
         if self.is_in_order() {
             return;
         }
@@ -131,7 +131,7 @@ impl Rows {
         for columns in self.columns_by_name() {
             let winners = self.last_with_value(&columns, &order, &ends);
             for at in columns {
-                self.columns[at] = self.columns[at].picked(&winners);
+                self.columns[at] = self.columns[at].gather(&winners);
             }
         }
         self.times = ends.iter().map(|&end| self.times[order[end as usize - 1] as usize]).collect();
@@ -152,22 +152,24 @@ impl Rows {
 
     /// Appends the rows of `from` at the given positions. `self` must have the same fields in the same order,
     /// optionally followed by extra version columns.
-    pub(crate) fn append_picked(&mut self, from: &Rows, picked: &[u32]) {
+    pub(crate) fn append_gathered(&mut self, from: &Rows, positions: &[u32]) {
         for (column, from) in self.columns.iter_mut().zip(&from.columns) {
-            column.append(&from.picked(picked));
+            column.append(&from.gather(positions));
         }
-        self.columns[from.columns.len()..].iter_mut().for_each(|column| column.append_absent(picked.len()));
-        self.times.extend(picked.iter().map(|&at| from.times[at as usize]));
+        self.columns[from.columns.len()..]
+            .iter_mut()
+            .for_each(|column| column.append_absent(positions.len()));
+        self.times.extend(positions.iter().map(|&at| from.times[at as usize]));
     }
 
     /// Merges adjacent rows with equal timestamps, beginning at row `start`. The cost is independent of the
     /// number of earlier rows.
-    pub(crate) fn merge_from(&mut self, start: usize) {
+    pub(crate) fn deduplicate_from(&mut self, start: usize) {
         if self.times[start..].windows(2).all(|pair| pair[0] < pair[1]) {
             return;
         }
-        let mut merged = self.part(start, self.len());
-        merged.bring_to_order();
+        let mut merged = self.slice(start, self.len());
+        merged.sort_and_deduplicate();
         self.times.truncate(start);
         self.columns.iter_mut().for_each(|column| column.truncate(start));
         if merged.fields != self.fields {
@@ -177,33 +179,33 @@ impl Rows {
         self.times.extend_from_slice(&merged.times);
         for (column, merged) in self.columns.iter_mut().zip(&merged.columns) {
             column.append(merged);
-            column.forget_presence_of_all();
+            column.drop_full_bitmap();
         }
     }
 
     /// Moves row `order[i]` to position `i`. Rows are usually nearly sorted, so only the unsorted ranges are
     /// touched.
     fn permute(&mut self, order: &[u32]) {
-        let mut stretches = Vec::new();
+        let mut permutations = Vec::new();
         let (mut start, mut highest) = (0, 0);
         for (at, &from) in order.iter().enumerate() {
             highest = highest.max(from as usize);
             // `order[..=at]` is a permutation of `0..=at`, so a range ends here.
             if highest == at {
                 if start < at {
-                    stretches.push(Stretch::new(start, &order[start..=at]));
+                    permutations.push(RangePermutation::new(start, &order[start..=at]));
                 }
                 start = at + 1;
             }
         }
-        move_in(&mut self.times, &stretches);
+        apply_permutations(&mut self.times, &permutations);
         for column in &mut self.columns {
-            column.permute(order, &stretches);
+            column.permute(order, &permutations);
         }
     }
 
     /// Keeps only the rows within `range`. The rows must be sorted.
-    pub fn cut_to(&mut self, range: TimeRange) {
+    pub fn retain_range(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);
         let end = self.times.partition_point(|&time| time < range.end).max(start);
         if start == 0 && end == self.len() {
@@ -216,7 +218,7 @@ impl Rows {
     }
 
     /// Returns a copy of rows `start..end`.
-    pub fn part(&self, start: usize, end: usize) -> Rows {
+    pub fn slice(&self, start: usize, end: usize) -> Rows {
         Rows {
             times: self.times[start..end].to_vec(),
             fields: self.fields.clone(),
@@ -233,9 +235,9 @@ impl Rows {
         }
         self.times.drain(start..end);
         for column in &mut self.columns {
-            let mut kept = column.slice(0, start);
-            kept.append(&column.slice(end, column.len()));
-            *column = kept;
+            let mut retained = column.slice(0, start);
+            retained.append(&column.slice(end, column.len()));
+            *column = retained;
         }
     }
 
@@ -262,7 +264,7 @@ impl Rows {
             .collect();
         if keep.len() < self.len() {
             for column in &mut self.columns {
-                *column = column.picked(&keep);
+                *column = column.gather(&keep);
             }
             self.times = keep.iter().map(|&at| self.times[at as usize]).collect();
         }
@@ -334,7 +336,7 @@ impl Column {
     }
 
     /// Drops the presence bitmap if every row has a value, which can happen after a merge.
-    pub(crate) fn forget_presence_of_all(&mut self) {
+    pub(crate) fn drop_full_bitmap(&mut self) {
         if self.present.as_ref().is_some_and(|bits| bits.count() == bits.len) {
             self.present = None;
         }
@@ -377,18 +379,18 @@ impl Column {
             }
         };
         let present = self.present.as_ref().and_then(|bits| {
-            let cut = bits.part(start, end);
-            (cut.count() < end - start).then_some(cut)
+            let sliced = bits.slice(start, end);
+            (sliced.count() < end - start).then_some(sliced)
         });
         Self { data, present }
     }
 
-    fn permute(&mut self, order: &[u32], stretches: &[Stretch]) {
+    fn permute(&mut self, order: &[u32], permutations: &[RangePermutation]) {
         match &mut self.data {
-            ColumnData::Float(values) => move_in(values, stretches),
-            ColumnData::Integer(values) => move_in(values, stretches),
-            ColumnData::Unsigned(values) => move_in(values, stretches),
-            ColumnData::Boolean(values) => move_in(values, stretches),
+            ColumnData::Float(values) => apply_permutations(values, permutations),
+            ColumnData::Integer(values) => apply_permutations(values, permutations),
+            ColumnData::Unsigned(values) => apply_permutations(values, permutations),
+            ColumnData::Boolean(values) => apply_permutations(values, permutations),
             ColumnData::String(values) => {
                 let mut out = StringColumn::default();
                 order.iter().for_each(|&at| out.push(values.get(at as usize)));
@@ -396,31 +398,31 @@ impl Column {
             }
         }
         if let Some(present) = &mut self.present {
-            let former = present.clone();
-            for at in stretches.iter().flat_map(Stretch::rows) {
-                present.set(at, former.get(order[at] as usize));
+            let original = present.clone();
+            for at in permutations.iter().flat_map(RangePermutation::rows) {
+                present.set(at, original.get(order[at] as usize));
             }
         }
     }
 
     /// Returns the rows at these positions, in this order.
-    pub(crate) fn picked(&self, picked: &[u32]) -> Self {
+    pub(crate) fn gather(&self, positions: &[u32]) -> Self {
         let data = match &self.data {
-            ColumnData::Float(values) => ColumnData::Float(pick(values, picked)),
-            ColumnData::Integer(values) => ColumnData::Integer(pick(values, picked)),
-            ColumnData::Unsigned(values) => ColumnData::Unsigned(pick(values, picked)),
-            ColumnData::Boolean(values) => ColumnData::Boolean(pick(values, picked)),
+            ColumnData::Float(values) => ColumnData::Float(gather(values, positions)),
+            ColumnData::Integer(values) => ColumnData::Integer(gather(values, positions)),
+            ColumnData::Unsigned(values) => ColumnData::Unsigned(gather(values, positions)),
+            ColumnData::Boolean(values) => ColumnData::Boolean(gather(values, positions)),
             ColumnData::String(values) => {
                 let mut out = StringColumn::default();
-                for &at in picked {
+                for &at in positions {
                     out.push(values.get(at as usize));
                 }
                 ColumnData::String(out)
             }
         };
         let present = self.present.as_ref().map(|bits| {
-            let mut present = Bitmap::filled(picked.len(), false);
-            picked.iter().enumerate().for_each(|(slot, &at)| present.set(slot, bits.get(at as usize)));
+            let mut present = Bitmap::filled(positions.len(), false);
+            positions.iter().enumerate().for_each(|(slot, &at)| present.set(slot, bits.get(at as usize)));
             present
         });
         Self { data, present: present.filter(|bits| bits.count() < bits.len) }
@@ -428,38 +430,38 @@ impl Column {
 }
 
 /// A permutation of a contiguous range of rows.
-struct Stretch {
+struct RangePermutation {
     start: usize,
     /// The source ranges, in output order.
-    pieces: Vec<Range<usize>>,
+    sources: Vec<Range<usize>>,
 }
 
-impl Stretch {
+impl RangePermutation {
     fn new(start: usize, order: &[u32]) -> Self {
-        let pieces = order.chunk_by(|before, after| before + 1 == *after);
-        let pieces = pieces.map(|piece| piece[0] as usize..piece[0] as usize + piece.len()).collect();
-        Self { start, pieces }
+        let sources = order.chunk_by(|before, after| before + 1 == *after);
+        let sources = sources.map(|source| source[0] as usize..source[0] as usize + source.len()).collect();
+        Self { start, sources }
     }
 
     fn rows(&self) -> Range<usize> {
-        self.start..self.start + self.pieces.iter().map(Range::len).sum::<usize>()
+        self.start..self.start + self.sources.iter().map(Range::len).sum::<usize>()
     }
 }
 
 /// Applies each permutation to `values`.
-fn move_in<T: Copy>(values: &mut [T], stretches: &[Stretch]) {
+fn apply_permutations<T: Copy>(values: &mut [T], permutations: &[RangePermutation]) {
     let mut moved = Vec::new();
-    for stretch in stretches {
+    for permutation in permutations {
         moved.clear();
-        for piece in &stretch.pieces {
-            moved.extend_from_slice(&values[piece.clone()]);
+        for source in &permutation.sources {
+            moved.extend_from_slice(&values[source.clone()]);
         }
-        values[stretch.start..stretch.start + moved.len()].copy_from_slice(&moved);
+        values[permutation.start..permutation.start + moved.len()].copy_from_slice(&moved);
     }
 }
 
-fn pick<T: Copy>(values: &[T], picked: &[u32]) -> Vec<T> {
-    picked.iter().map(|&at| values[at as usize]).collect()
+fn gather<T: Copy>(values: &[T], positions: &[u32]) -> Vec<T> {
+    positions.iter().map(|&at| values[at as usize]).collect()
 }
 
 #[cfg(test)]
@@ -523,16 +525,16 @@ mod tests {
     proptest! {
         /// Covers both slightly late rows and fully shuffled rows.
         #[test]
-        fn rows_of_different_times_in_any_order_equal_those_given_in_order(
+        fn sorting_distinct_timestamps_matches_sorted_input(
             late in prop::collection::vec((0usize..200, 1usize..9), 0..20),
             shuffled in Just((0..200).collect::<Vec<i64>>()).prop_shuffle(),
-            pieces in Just((0..20).collect::<Vec<i64>>()).prop_shuffle(),
-            way in 0..3,
+            sources in Just((0..20).collect::<Vec<i64>>()).prop_shuffle(),
+            mode in 0..3,
         ) {
             let expected: Vec<i64> = (0..200).collect();
-            let mut times = match way {
+            let mut times = match mode {
                 0 => shuffled,
-                1 => pieces.iter().flat_map(|piece| piece * 10..piece * 10 + 10).collect(),
+                1 => sources.iter().flat_map(|source| source * 10..source * 10 + 10).collect(),
                 _ => expected.clone(),
             };
             for (at, by) in late {
@@ -540,7 +542,7 @@ mod tests {
                 times[at..end].rotate_left(by.min(end - at));
             }
             let mut rows = rows_at(&times);
-            rows.bring_to_order();
+            rows.sort_and_deduplicate();
             prop_assert_eq!(rows, rows_at(&expected));
         }
     }
@@ -580,7 +582,7 @@ mod tests {
                 }
                 rows.append(&one);
             }
-            rows.bring_to_order();
+            rows.sort_and_deduplicate();
             prop_assert!(rows.is_in_order());
             prop_assert_eq!(read(&rows), model.clone());
 
@@ -588,12 +590,12 @@ mod tests {
             let mut removed = rows.clone();
             removed.remove(range);
             removed.drop_absent();
-            let mut kept = rows.clone();
-            kept.cut_to(range);
-            kept.drop_absent();
+            let mut retained = rows.clone();
+            retained.retain_range(range);
+            retained.drop_absent();
             let (inside, outside): (Model, Model) =
                 model.into_iter().partition(|(time, _)| range.contains(*time));
-            prop_assert_eq!(read(&kept), inside);
+            prop_assert_eq!(read(&retained), inside);
             prop_assert_eq!(read(&removed), outside);
         }
     }

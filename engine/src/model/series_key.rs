@@ -28,11 +28,11 @@ pub fn measurement(key: &[u8]) -> Cow<'_, [u8]> {
 
 /// Iterates over the unescaped tag names and values of a canonical key, in key order.
 pub fn tags(key: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
-    tags_behind(key, measurement_escaped(key).len())
+    tags_after(key, measurement_escaped(key).len())
 }
 
 /// Like [`tags`], for a key whose measurement is known to end at offset `at`.
-pub fn tags_behind(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+pub fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     let tags = TagsEscaped::new(key, at);
     let is_plain = tags.is_plain;
     let unescaped = move |bytes| if is_plain { Cow::Borrowed(bytes) } else { unescape_tag(bytes) };
@@ -63,7 +63,7 @@ impl<'a> TagsEscaped<'a> {
     }
 
     #[inline]
-    fn place_of(&self, bytes: &[u8], byte: u8) -> Option<usize> {
+    fn find_separator(&self, bytes: &[u8], byte: u8) -> Option<usize> {
         match self.is_plain {
             true => bytes.iter().position(|&this| this == byte),
             false => unescaped_position(bytes, byte),
@@ -78,10 +78,10 @@ impl<'a> Iterator for TagsEscaped<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        let end = self.place_of(self.rest, b',').unwrap_or(self.rest.len());
+        let end = self.find_separator(self.rest, b',').unwrap_or(self.rest.len());
         let pair = &self.rest[..end];
         self.rest = self.rest.get(end + 1..).unwrap_or_default();
-        let equals = self.place_of(pair, b'=').unwrap_or(pair.len());
+        let equals = self.find_separator(pair, b'=').unwrap_or(pair.len());
         Some((&pair[..equals], pair.get(equals + 1..).unwrap_or_default()))
     }
 }
@@ -90,10 +90,10 @@ impl<'a> Iterator for TagsEscaped<'a> {
 /// plain loop is faster than a search that needs setup.
 #[inline]
 fn unescaped_position(bytes: &[u8], byte: u8) -> Option<usize> {
-    let mut before = 0;
+    let mut previous = 0;
     bytes.iter().position(|&this| {
-        let is_found = this == byte && before != b'\\';
-        before = this;
+        let is_found = this == byte && previous != b'\\';
+        previous = this;
         is_found
     })
 }
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_come_back_as_they_went_in() {
+    fn escaped_tags_round_trip() {
         let key = SeriesKey::build(b"c,p u", &[(b"b=", b"x y"), (b"a", b"1"), (b"empty", b"")]);
         assert_eq!(key.0, b"c\\,p\\ u,a=1,b\\==x\\ y");
         assert_eq!(measurement(&key.0).as_ref(), b"c,p u");
@@ -200,7 +200,7 @@ mod tests {
 
     /// The hash is part of the storage format, so these values must never change.
     #[test]
-    fn the_hash_is_frozen() {
+    fn hash_values_are_stable() {
         assert_eq!(hash(b""), 0x2d06_8005_38d3_94c2);
         assert_eq!(hash(b"cpu,host=a"), hash(&SeriesKey::build(b"cpu", &[(b"host", b"a")]).0));
     }

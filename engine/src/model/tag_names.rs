@@ -14,32 +14,32 @@ pub struct TagNames {
 impl TagNames {
     /// Assigns output positions in iteration order. Names may repeat.
     pub fn new<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self::at(names.into_iter().enumerate().map(|(at, name)| (name.to_vec(), at)))
+        Self::with_positions(names.into_iter().enumerate().map(|(at, name)| (name.to_vec(), at)))
     }
 
     /// Creates the set from names with explicit output positions.
-    pub fn at(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
+    pub fn with_positions(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
         let mut names: Vec<(Vec<u8>, usize)> = names.collect();
         names.sort_unstable();
         Self { names }
     }
 
     /// Calls `found` with the output position and value of each requested tag that the series has.
-    pub fn each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
+    pub fn for_each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
         if self.names.is_empty() {
             return;
         }
         // The names and the key's tags have the same order, except for names that contain escapes.
-        let (mut near, mut left) = (0, self.names.len());
+        let (mut cursor, mut remaining) = (0, self.names.len());
         for (name, value) in tags(key) {
-            if self.names.get(near).is_none_or(|(wanted, _)| *wanted != name.as_ref()) {
-                near = self.names.partition_point(|(wanted, _)| wanted.as_slice() < name.as_ref());
+            if self.names.get(cursor).is_none_or(|(wanted, _)| *wanted != name.as_ref()) {
+                cursor = self.names.partition_point(|(wanted, _)| wanted.as_slice() < name.as_ref());
             }
-            while let Some((_, at)) = self.names.get(near).filter(|(wanted, _)| *wanted == name.as_ref()) {
+            while let Some((_, at)) = self.names.get(cursor).filter(|(wanted, _)| *wanted == name.as_ref()) {
                 found(*at, &value);
-                (near, left) = (near + 1, left - 1);
+                (cursor, remaining) = (cursor + 1, remaining - 1);
             }
-            if left == 0 {
+            if remaining == 0 {
                 return;
             }
         }
@@ -48,7 +48,7 @@ impl TagNames {
     /// Returns the tag values by output position. A missing tag has an empty value.
     pub fn values(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let mut values = vec![Vec::new(); self.names.len()];
-        self.each(key, |at, value| values[at].extend_from_slice(value));
+        self.for_each(key, |at, value| values[at].extend_from_slice(value));
         values
     }
 }
@@ -59,7 +59,7 @@ mod tests {
     use crate::model::SeriesKey;
 
     #[test]
-    fn tags_are_found_in_the_order_of_the_names_given() {
+    fn values_follow_the_order_of_the_requested_names() {
         let key = SeriesKey::build(b"m", &[(b"a", b"1"), (b"b=", b"x y"), (b"c", b"3"), (b"d,", b"4")]);
         let values = |names: &[&[u8]]| {
             let values = TagNames::new(names.iter().copied()).values(&key.0);

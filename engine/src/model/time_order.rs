@@ -7,25 +7,25 @@
 //! The sort is stable. The caller must pass the same timestamps to every step until it calls
 //! [`IncrementalSort::clear`]. The sort can be dropped at any point.
 
-use super::row_order::order_piece;
+use super::row_order::sort_range;
 
 /// Rows sorted per step, and rows merged or copied per step. Either takes at most 0.25 ms.
-const ROWS_OF_A_PIECE: usize = 4_096;
-const ROWS_MERGED_IN_A_STEP: usize = 16_384;
+const INITIAL_RUN_ROWS: usize = 4_096;
+const MERGE_ROWS_PER_STEP: usize = 16_384;
 
 /// Estimated nanoseconds per row of random input for the initial sort and for each merge pass.
-const PIECE_NS: usize = 50;
+const SORT_NS: usize = 50;
 const MERGE_NS: usize = 12;
 
 /// The state of an incremental sort of one series' rows.
 #[derive(Debug, Default)]
-pub(crate) struct TimeOrder {
+pub(crate) struct IncrementalSort {
     /// Row positions, sorted by timestamp within each run of `width` rows. The last run may be shorter.
     positions: Vec<u32>,
     width: usize,
     /// Start of the next pair of runs to merge.
     at: usize,
-    merging: Option<Merging>,
+    merging: Option<MergeState>,
     /// A copy of the overlapping part of the earlier run being merged. Also used as scratch space by the
     /// initial sort.
     earlier: Vec<u32>,
@@ -33,7 +33,7 @@ pub(crate) struct TimeOrder {
 
 /// A merge in progress of two adjacent runs, trimmed to their overlap: `start..middle` and `middle..end`.
 #[derive(Debug)]
-struct Merging {
+struct MergeState {
     start: usize,
     middle: usize,
     end: usize,
@@ -42,7 +42,7 @@ struct Merging {
     taken_later: usize,
 }
 
-impl TimeOrder {
+impl IncrementalSort {
     pub fn clear(&mut self) {
         self.positions.clear();
         self.earlier.clear();
@@ -55,7 +55,7 @@ impl TimeOrder {
     }
 
     /// Returns whether the sort of `rows` rows is complete.
-    pub fn is_whole(&self, rows: usize) -> bool {
+    pub fn is_complete(&self, rows: usize) -> bool {
         self.positions.len() == rows && self.width >= rows
     }
 
@@ -68,7 +68,7 @@ impl TimeOrder {
     /// Performs one bounded step and returns its estimated cost in nanoseconds.
     pub fn step(&mut self, times: &[i64]) -> u64 {
         let work = if self.positions.len() < times.len() {
-            self.order_piece(times)
+            self.sort_next_run(times)
         } else if let Some(merging) = self.merging.take() {
             self.merge(times, merging)
         } else {
@@ -78,14 +78,14 @@ impl TimeOrder {
         work as u64
     }
 
-    fn order_piece(&mut self, times: &[i64]) -> usize {
+    fn sort_next_run(&mut self, times: &[i64]) -> usize {
         let start = self.positions.len();
         // Reserve everything now, because a later reallocation would copy all positions in one step.
         self.positions.reserve(times.len() - start);
-        let end = times.len().min(start + ROWS_OF_A_PIECE);
-        order_piece(times, start as u32..end as u32, &mut self.positions, &mut self.earlier);
-        self.width = ROWS_OF_A_PIECE;
-        PIECE_NS * (end - start)
+        let end = times.len().min(start + INITIAL_RUN_ROWS);
+        sort_range(times, start as u32..end as u32, &mut self.positions, &mut self.earlier);
+        self.width = INITIAL_RUN_ROWS;
+        SORT_NS * (end - start)
     }
 
     fn begin_merging(&mut self, times: &[i64]) {
@@ -103,18 +103,18 @@ impl TimeOrder {
             let start = start + earlier.partition_point(|at| time(at) <= first);
             let end = middle + later.partition_point(|at| time(at) < last);
             self.earlier.clear();
-            self.merging = Some(Merging { start, middle, end, taken_earlier: 0, taken_later: 0 });
+            self.merging = Some(MergeState { start, middle, end, taken_earlier: 0, taken_later: 0 });
         }
     }
 
     /// Performs one step of a merge. The earlier run is first copied out, and then both runs are merged into
     /// its space.
-    fn merge(&mut self, times: &[i64], mut merging: Merging) -> usize {
-        let Merging { start, middle, end, .. } = merging;
+    fn merge(&mut self, times: &[i64], mut merging: MergeState) -> usize {
+        let MergeState { start, middle, end, .. } = merging;
         let copied = start + self.earlier.len();
         if copied < middle {
             self.earlier.reserve(middle - copied);
-            let upto = middle.min(copied + ROWS_MERGED_IN_A_STEP);
+            let upto = middle.min(copied + MERGE_ROWS_PER_STEP);
             self.earlier.extend_from_slice(&self.positions[copied..upto]);
             self.merging = Some(merging);
             return upto - copied;
@@ -122,7 +122,7 @@ impl TimeOrder {
         let time = |at: u32| times[at as usize];
         let (mut left, mut right) = (merging.taken_earlier, middle + merging.taken_later);
         let (from, left_end) = (left + merging.taken_later, self.earlier.len());
-        let until = (from + ROWS_MERGED_IN_A_STEP).min(end - start);
+        let until = (from + MERGE_ROWS_PER_STEP).min(end - start);
         let mut rows = from;
         // Once the earlier run is exhausted, the rest of the later run is already in place.
         while rows < until && left < left_end {
@@ -148,13 +148,13 @@ mod tests {
 
     /// Sorts and verifies the rows. Returns the number of steps and the cost of the most expensive one.
     fn check(times: &[i64]) -> (usize, u64) {
-        let (mut order, mut steps, mut work_max) = (TimeOrder::default(), 0, 0);
+        let (mut order, mut steps, mut work_max) = (IncrementalSort::default(), 0, 0);
         // Abandon a first sort halfway, to check that `clear` resets everything.
-        for _ in 0..steps_of(times) / 2 {
+        for _ in 0..count_steps(times) / 2 {
             order.step(times);
         }
         order.clear();
-        while !order.is_whole(times.len()) {
+        while !order.is_complete(times.len()) {
             work_max = work_max.max(order.step(times));
             steps += 1;
         }
@@ -164,13 +164,13 @@ mod tests {
         (steps, work_max)
     }
 
-    fn steps_of(times: &[i64]) -> usize {
-        let mut order = TimeOrder::default();
-        (0..).take_while(|_| !order.is_whole(times.len()) && order.step(times) < u64::MAX).count()
+    fn count_steps(times: &[i64]) -> usize {
+        let mut order = IncrementalSort::default();
+        (0..).take_while(|_| !order.is_complete(times.len()) && order.step(times) < u64::MAX).count()
     }
 
     /// Returns pseudorandom timestamps below `span`.
-    fn anywhere(rows: usize, span: u64) -> Vec<i64> {
+    fn random_times(rows: usize, span: u64) -> Vec<i64> {
         let mut state = 1_u64;
         let mut next = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -180,10 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn rows_in_any_order_are_ordered_as_by_a_stable_sort_in_short_steps() {
-        for rows in [1, 2, ROWS_OF_A_PIECE, ROWS_OF_A_PIECE + 1, 100_000, 9 * ROWS_OF_A_PIECE] {
+    fn sort_is_stable_and_runs_in_short_steps() {
+        for rows in [1, 2, INITIAL_RUN_ROWS, INITIAL_RUN_ROWS + 1, 100_000, 9 * INITIAL_RUN_ROWS] {
             for span in [3, 1_000, 1 << 30] {
-                let (_, work_max) = check(&anywhere(rows, span));
+                let (_, work_max) = check(&random_times(rows, span));
                 assert!(work_max <= 250_000, "{rows} rows below {span}: a step took {work_max} ns");
             }
         }
@@ -192,19 +192,19 @@ mod tests {
     }
 
     #[test]
-    fn of_rows_nearly_in_order_only_those_that_overlap_are_merged() {
+    fn nearly_sorted_input_merges_only_the_overlaps() {
         let mut times: Vec<i64> = (0..100_000).collect();
         times.chunks_mut(10).for_each(|rows| rows.reverse());
-        let pieces = times.len().div_ceil(ROWS_OF_A_PIECE);
-        let mut order = TimeOrder::default();
-        for _ in 0..pieces {
+        let runs = times.len().div_ceil(INITIAL_RUN_ROWS);
+        let mut order = IncrementalSort::default();
+        for _ in 0..runs {
             order.step(&times);
         }
         let mut work = 0;
-        while !order.is_whole(times.len()) {
+        while !order.is_complete(times.len()) {
             work += order.step(&times);
         }
-        assert!(work <= (pieces * 10 * (MERGE_NS + 1)) as u64, "{work} ns for {pieces} runs");
+        assert!(work <= (runs * 10 * (MERGE_NS + 1)) as u64, "{work} ns for {runs} runs");
         check(&times);
     }
 }

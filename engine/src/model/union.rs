@@ -12,14 +12,14 @@ use crate::limits::rows_max;
 /// Splits sorted `sources` by time. When concatenated, the rows of each part take at most
 /// [`CELLS_MAX`](crate::limits::CELLS_MAX) cells, unless they all have the same timestamp. Rows without any
 /// value may be omitted.
-pub(crate) fn in_parts(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
-    let (mut parts, mut left) = (Vec::new(), vec![sources]);
-    while let Some(sources) = left.pop() {
-        match middle_of(&sources) {
+pub(crate) fn split_for_merge(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
+    let (mut parts, mut pending) = (Vec::new(), vec![sources]);
+    while let Some(sources) = pending.pop() {
+        match split_time(&sources) {
             None => parts.push(sources),
             Some(middle) => {
                 let (earlier, later) = split(sources, middle);
-                left.extend([later, earlier]);
+                pending.extend([later, earlier]);
             }
         }
     }
@@ -28,9 +28,9 @@ pub(crate) fn in_parts(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
 
 /// Returns a timestamp with rows on both sides of it, or `None` if the sources are small enough or cannot be
 /// split.
-fn middle_of(sources: &[Rows]) -> Option<i64> {
+fn split_time(sources: &[Rows]) -> Option<i64> {
     let rows: usize = sources.iter().map(Rows::len).sum();
-    if rows <= rows_max(width_of(sources, rows)) {
+    if rows <= rows_max(merged_width(sources, rows)) {
         return None;
     }
     let first = sources.iter().filter_map(|rows| rows.times.first()).min()?;
@@ -42,7 +42,7 @@ fn middle_of(sources: &[Rows]) -> Option<i64> {
 }
 
 /// Returns the number of distinct fields in all sources. May overestimate if the rows fit regardless.
-fn width_of(sources: &[Rows], rows: usize) -> usize {
+fn merged_width(sources: &[Rows], rows: usize) -> usize {
     let width: usize = sources.iter().map(|rows| rows.fields.len()).sum();
     if rows <= rows_max(width) {
         return width;
@@ -63,7 +63,7 @@ fn split(sources: Vec<Rows>, middle: i64) -> (Vec<Rows>, Vec<Rows>) {
             let start = rows.times.partition_point(|time| *time < range.start);
             let end = rows.times.partition_point(|time| *time < range.end);
             if start < end {
-                let mut part = rows.part(start, end);
+                let mut part = rows.slice(start, end);
                 part.drop_absent();
                 if !part.is_empty() {
                     list.push(part);

@@ -83,7 +83,7 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
             return Some(u64::from(first & 0x7f) | more);
         }
     }
-    take_any_varint(bytes)
+    take_varint_slow(bytes)
 }
 
 /// Decodes `N` varints and advances `bytes`. Returns `None` if one is invalid, in which case the preceding
@@ -107,7 +107,7 @@ pub fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
 }
 
 #[inline(never)]
-fn take_any_varint(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint_slow(bytes: &mut &[u8]) -> Option<u64> {
     if let Some(head) = bytes.first_chunk::<8>() {
         let word = u64::from_le_bytes(*head);
         let ends = !word & 0x8080_8080_8080_8080;
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_length_of_a_varint_is_known_before_it_is_written() {
+    fn varint_length_matches_encoded_length() {
         for value in (0..64).flat_map(|bit| [1u64 << bit, (1 << bit) - 1, u64::MAX >> bit]) {
             let mut bytes = Vec::new();
             put_varint(&mut bytes, value);
@@ -172,7 +172,7 @@ mod tests {
 
         /// Covers small values, large values and arbitrary input bytes.
         #[test]
-        fn varints_together_are_those_one_by_one(
+        fn batched_varint_functions_match_single_ones(
             values: [(u64, u8); 3],
             bytes in prop::collection::vec(prop_oneof![0u8..0x80, any::<u8>()], 0..12),
         ) {
@@ -195,9 +195,9 @@ mod tests {
 
         /// Both paths must return the same result and consume the same bytes, even for invalid input.
         #[test]
-        fn both_ways_to_read_a_varint_agree(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
+        fn fast_and_slow_decoders_agree(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
             let (mut one, mut other) = (bytes.as_slice(), bytes.as_slice());
-            prop_assert_eq!(take_varint(&mut one), take_any_varint(&mut other));
+            prop_assert_eq!(take_varint(&mut one), take_varint_slow(&mut other));
             prop_assert_eq!(one, other);
         }
     }

@@ -25,7 +25,7 @@ use super::time::TimeRange;
 pub type Version = (u64, u64);
 
 /// Returns the highest version below this one, saturating at zero.
-pub fn last_before((clock, node): Version) -> Version {
+pub fn predecessor((clock, node): Version) -> Version {
     match (clock, node) {
         (0, 0) => (0, 0),
         (_, 0) => (clock - 1, u64::MAX),
@@ -51,7 +51,7 @@ fn name_for(field: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the field of the row version column.
-pub(crate) fn of_rows() -> Field {
+pub(crate) fn row_version_field() -> Field {
     Field { name: NAME.to_vec(), field_type: FieldType::String }
 }
 
@@ -62,39 +62,41 @@ pub(crate) fn to_bytes((clock, node): Version) -> [u8; 16] {
 }
 
 /// A view of the version columns of a set of rows.
-struct Versions<'r> {
-    of_rows: Option<&'r Column>,
+struct VersionColumns<'r> {
+    row_versions: Option<&'r Column>,
     /// The per-field version column of each column, if it has one.
-    of_values: Vec<Option<&'r Column>>,
+    value_versions: Vec<Option<&'r Column>>,
 }
 
-impl<'r> Versions<'r> {
-    fn of(rows: &'r Rows) -> Self {
+impl<'r> VersionColumns<'r> {
+    fn new(rows: &'r Rows) -> Self {
         let finder = rows.finder();
         let find = |name: &[u8]| finder.position(name).map(|at| &rows.columns[at]);
-        let of_values = rows.fields.iter().map(|field| find(&name_for(&field.name))).collect();
-        Self { of_rows: find(NAME), of_values }
+        let value_versions = rows.fields.iter().map(|field| find(&name_for(&field.name))).collect();
+        Self { row_versions: find(NAME), value_versions }
     }
 
-    fn of_row(&self, row: usize) -> &'r [u8] {
-        self.of_rows.and_then(|column| text(column, row)).unwrap_or_default()
+    fn row_version(&self, row: usize) -> &'r [u8] {
+        self.row_versions.and_then(|column| string_at(column, row)).unwrap_or_default()
     }
 
-    fn of_value(&self, column: usize, row: usize) -> &'r [u8] {
-        self.of_values[column].and_then(|column| text(column, row)).unwrap_or_else(|| self.of_row(row))
+    fn value_version(&self, column: usize, row: usize) -> &'r [u8] {
+        self.value_versions[column]
+            .and_then(|column| string_at(column, row))
+            .unwrap_or_else(|| self.row_version(row))
     }
 }
 
-fn text(column: &Column, row: usize) -> Option<&[u8]> {
+fn string_at(column: &Column, row: usize) -> Option<&[u8]> {
     match &column.data {
-        ColumnData::String(texts) if column.is_present(row) => Some(texts.get(row)),
+        ColumnData::String(strings) if column.is_present(row) => Some(strings.get(row)),
         _ => None,
     }
 }
 
 /// Returns `order` with each group of equal timestamps stably sorted by version. `ends` holds the end offset
 /// of each group.
-fn by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usize) -> &'r [u8]) -> Vec<u32> {
+fn sort_groups_by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usize) -> &'r [u8]) -> Vec<u32> {
     let mut order = order.to_vec();
     let mut start = 0;
     for &end in ends {
@@ -116,40 +118,40 @@ impl Rows {
     /// Merges rows with equal timestamps by version. `order` lists all rows by timestamp, and the i-th
     /// timestamp's rows end at `ends[i]`.
     pub(super) fn merge_by_version(&mut self, order: &[u32], ends: &[u32]) {
-        let versions = Versions::of(self);
-        let rows = by_version(order, ends, |row| versions.of_row(row));
+        let versions = VersionColumns::new(self);
+        let rows = sort_groups_by_version(order, ends, |row| versions.row_version(row));
         let newest: Vec<&[u8]> =
-            ends.iter().map(|&end| versions.of_row(rows[end as usize - 1] as usize)).collect();
-        let (mut fields, mut columns, mut of_values) = (Vec::new(), Vec::new(), Vec::new());
+            ends.iter().map(|&end| versions.row_version(rows[end as usize - 1] as usize)).collect();
+        let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
         for same_name in self.columns_by_name() {
             let (first, name) = (same_name[0], &self.fields[same_name[0]].name);
             if is_version(name) {
                 continue;
             }
-            let order = by_version(order, ends, |row| versions.of_value(first, row));
+            let order = sort_groups_by_version(order, ends, |row| versions.value_version(first, row));
             let winners = self.last_with_value(&same_name, &order, ends);
             for &at in &same_name {
                 fields.push(self.fields[at].clone());
-                columns.push(self.columns[at].picked(&winners));
+                columns.push(self.columns[at].gather(&winners));
             }
-            let mut others = Column::empty(FieldType::String);
+            let mut overrides = Column::empty(FieldType::String);
             for (&row, newest) in winners.iter().zip(&newest) {
                 let winner = self.column_with_value(&same_name, row as usize);
-                let version = winner.map(|at| versions.of_value(at, row as usize));
-                others.push_text(version.filter(|version| version != newest));
+                let version = winner.map(|at| versions.value_version(at, row as usize));
+                overrides.push_string(version.filter(|version| version != newest));
             }
-            of_values.push((name_for(name), others));
+            value_versions.push((name_for(name), overrides));
         }
-        let mut of_rows = Column::empty(FieldType::String);
-        newest.iter().for_each(|version| of_rows.push_text((!version.is_empty()).then_some(version)));
+        let mut row_versions = Column::empty(FieldType::String);
+        newest.iter().for_each(|version| row_versions.push_string((!version.is_empty()).then_some(version)));
         self.times = ends.iter().map(|&end| self.times[order[end as usize - 1] as usize]).collect();
         (self.fields, self.columns) = (fields, columns);
-        self.put_versions(of_rows, of_values);
+        self.put_versions(row_versions, value_versions);
     }
 
     /// Appends the version columns that have at least one value.
-    fn put_versions(&mut self, of_rows: Column, of_values: Vec<(Vec<u8>, Column)>) {
-        let all = std::iter::once((NAME.to_vec(), of_rows)).chain(of_values);
+    fn put_versions(&mut self, row_versions: Column, value_versions: Vec<(Vec<u8>, Column)>) {
+        let all = std::iter::once((NAME.to_vec(), row_versions)).chain(value_versions);
         for (name, column) in all.filter(|(_, column)| column.has_values()) {
             self.fields.push(Field { name, field_type: FieldType::String });
             self.columns.push(column);
@@ -158,26 +160,31 @@ impl Rows {
 
     /// Removes the versions within `replicated`, and any floor added by
     /// [`set_version_floor`](Self::set_version_floor).
-    pub fn forget_versions(&mut self, settled: &Range<Version>) {
+    pub fn strip_versions(&mut self, replicated: &Range<Version>) {
         if !self.has_versions() {
             return;
         }
-        let (versions, from, to) = (Versions::of(self), to_bytes(settled.start), to_bytes(settled.end));
-        let is_kept =
+        let (versions, from, to) =
+            (VersionColumns::new(self), to_bytes(replicated.start), to_bytes(replicated.end));
+        let is_retained =
             |version: &&[u8]| version.len() == from.len() && !(&from[..]..&to[..]).contains(version);
-        let (mut of_rows, mut of_values) = (Column::empty(FieldType::String), Vec::new());
-        (0..self.len()).for_each(|row| of_rows.push_text(Some(versions.of_row(row)).filter(is_kept)));
+        let (mut row_versions, mut value_versions) = (Column::empty(FieldType::String), Vec::new());
+        (0..self.len())
+            .for_each(|row| row_versions.push_string(Some(versions.row_version(row)).filter(is_retained)));
         // All types of a field share one version column.
         let mut seen = BTreeSet::new();
-        for (at, column) in versions.of_values.iter().enumerate() {
+        for (at, column) in versions.value_versions.iter().enumerate() {
             let Some(column) = column.filter(|_| seen.insert(&self.fields[at].name)) else { continue };
-            let mut left = Column::empty(FieldType::String);
+            let mut retained = Column::empty(FieldType::String);
             for row in 0..self.len() {
-                let version = text(column, row).map(|version| if is_kept(&version) { version } else { &[] });
+                let version =
+                    string_at(column, row).map(|version| if is_retained(&version) { version } else { &[] });
                 // An empty version is redundant if the row has no version either.
-                left.push_text(version.filter(|version| !version.is_empty() || of_rows.is_present(row)));
+                retained.push_string(
+                    version.filter(|version| !version.is_empty() || row_versions.is_present(row)),
+                );
             }
-            of_values.push((name_for(&self.fields[at].name), left));
+            value_versions.push((name_for(&self.fields[at].name), retained));
         }
         let mut at = 0;
         while at < self.fields.len() {
@@ -188,62 +195,65 @@ impl Rows {
                 at += 1;
             }
         }
-        self.put_versions(of_rows, of_values);
+        self.put_versions(row_versions, value_versions);
     }
 
     /// Keeps only the values whose versions are within `span`, along with their versions.
     ///
     /// An unversioned value counts as having the last version before `replicated`. It is kept, with that
     /// version, if the version is at or after the start of `span`.
-    pub fn keep_within(&mut self, span: &Range<Version>, settled: Version) {
-        let (versions, since, end) = (Versions::of(self), to_bytes(span.start), to_bytes(span.end));
-        let last_settled = to_bytes(last_before(settled));
+    pub fn retain_versions(&mut self, span: &Range<Version>, replicated: Version) {
+        let (versions, since, end) = (VersionColumns::new(self), to_bytes(span.start), to_bytes(span.end));
+        let last_replicated = to_bytes(predecessor(replicated));
         let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
-        let (mut fields, mut columns, mut of_values) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
         for same_name in self.columns_by_name() {
             let name = &self.fields[same_name[0]].name;
             if is_version(name) {
                 continue;
             }
-            let mut kept: Vec<&[u8]> = vec![&[]; self.len()];
+            let mut field_versions: Vec<&[u8]> = vec![&[]; self.len()];
             for at in same_name {
-                let mut left = Column::empty(self.columns[at].field_type());
-                for (row, (kept, newest)) in kept.iter_mut().zip(&mut newest).enumerate() {
-                    let version = versions.of_value(at, row);
+                let mut retained = Column::empty(self.columns[at].field_type());
+                for (row, (field_versions, newest)) in field_versions.iter_mut().zip(&mut newest).enumerate()
+                {
+                    let version = versions.value_version(at, row);
                     let has_version = version.len() == since.len();
-                    let version = if has_version { version } else { &last_settled[..] };
+                    let version = if has_version { version } else { &last_replicated[..] };
                     let is_within = version >= &since[..] && (!has_version || version < &end[..]);
                     let value = self.columns[at].get(row).filter(|_| is_within);
-                    left.push(value.as_ref());
+                    retained.push(value.as_ref());
                     if value.is_some() {
-                        (*kept, *newest) = (version, version.max(*newest));
+                        (*field_versions, *newest) = (version, version.max(*newest));
                     }
                 }
                 fields.push(self.fields[at].clone());
-                columns.push(left);
+                columns.push(retained);
             }
-            of_values.push((name_for(name), kept));
+            value_versions.push((name_for(name), field_versions));
         }
-        let left: Vec<u32> = (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
-        let texts = |value_at: &dyn Fn(usize) -> Option<Vec<u8>>| {
+        let retained: Vec<u32> =
+            (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
+        let strings = |value_at: &dyn Fn(usize) -> Option<Vec<u8>>| {
             let mut column = Column::empty(FieldType::String);
-            left.iter().for_each(|&row| column.push_text(value_at(row as usize).as_deref()));
+            retained.iter().for_each(|&row| column.push_string(value_at(row as usize).as_deref()));
             column
         };
-        let of_rows = texts(&|row| Some(newest[row].to_vec()));
-        let of_values = of_values.into_iter().map(|(name, kept)| {
-            let is_other = |row: usize| !kept[row].is_empty() && kept[row] != newest[row];
-            (name, texts(&|row| is_other(row).then(|| kept[row].to_vec())))
+        let row_versions = strings(&|row| Some(newest[row].to_vec()));
+        let value_versions = value_versions.into_iter().map(|(name, field_versions)| {
+            let differs_from_row =
+                |row: usize| !field_versions[row].is_empty() && field_versions[row] != newest[row];
+            (name, strings(&|row| differs_from_row(row).then(|| field_versions[row].to_vec())))
         });
-        let of_values = of_values.collect();
-        let times = left.iter().map(|&row| self.times[row as usize]).collect();
-        self.columns = columns.iter().map(|column| column.picked(&left)).collect();
+        let value_versions = value_versions.collect();
+        let times = retained.iter().map(|&row| self.times[row as usize]).collect();
+        self.columns = columns.iter().map(|column| column.gather(&retained)).collect();
         (self.times, self.fields) = (times, fields);
-        self.put_versions(of_rows, of_values);
+        self.put_versions(row_versions, value_versions);
     }
 
     /// Makes unversioned values count as just newer than `floor` in later merges.
-    pub fn count_as(&mut self, floor: Version) {
+    pub fn set_version_floor(&mut self, floor: Version) {
         if floor == (0, 0) {
             return;
         }
@@ -254,8 +264,8 @@ impl Rows {
             if is_version(&field.name) {
                 let mut filled = Column::empty(FieldType::String);
                 for row in 0..column.len() {
-                    let version = text(column, row).or((field.name == NAME).then_some(&[][..]));
-                    filled.push_text(
+                    let version = string_at(column, row).or((field.name == NAME).then_some(&[][..]));
+                    filled.push_string(
                         version.map(|version| if version.is_empty() { &bytes[..] } else { version }),
                     );
                 }
@@ -263,9 +273,9 @@ impl Rows {
             }
         }
         if self.fields.iter().all(|field| field.name != NAME) {
-            let mut of_rows = Column::empty(FieldType::String);
-            self.times.iter().for_each(|_| of_rows.push_text(Some(&bytes)));
-            self.put_versions(of_rows, Vec::new());
+            let mut row_versions = Column::empty(FieldType::String);
+            self.times.iter().for_each(|_| row_versions.push_string(Some(&bytes)));
+            self.put_versions(row_versions, Vec::new());
         }
     }
 
@@ -274,7 +284,7 @@ impl Rows {
         if !self.has_versions() {
             return self.remove(range);
         }
-        let (versions, before) = (Versions::of(self), to_bytes(before));
+        let (versions, before) = (VersionColumns::new(self), to_bytes(before));
         let mut has_values = vec![false; self.len()];
         let mut columns = Vec::with_capacity(self.columns.len());
         for (at, column) in self.columns.iter().enumerate() {
@@ -282,33 +292,34 @@ impl Rows {
                 columns.push(column.clone());
                 continue;
             }
-            let mut left = Column::empty(column.field_type());
+            let mut retained = Column::empty(column.field_type());
             for (row, has_values) in has_values.iter_mut().enumerate() {
-                let is_left = !range.contains(self.times[row]) || versions.of_value(at, row) >= &before[..];
-                let value = column.get(row).filter(|_| is_left);
+                let is_retained =
+                    !range.contains(self.times[row]) || versions.value_version(at, row) >= &before[..];
+                let value = column.get(row).filter(|_| is_retained);
                 *has_values |= value.is_some();
-                left.push(value.as_ref());
+                retained.push(value.as_ref());
             }
-            columns.push(left);
+            columns.push(retained);
         }
-        let left: Vec<u32> = (0..self.len() as u32).filter(|&row| has_values[row as usize]).collect();
-        self.columns = columns.iter().map(|column| column.picked(&left)).collect();
-        self.times = left.iter().map(|&row| self.times[row as usize]).collect();
+        let retained: Vec<u32> = (0..self.len() as u32).filter(|&row| has_values[row as usize]).collect();
+        self.columns = columns.iter().map(|column| column.gather(&retained)).collect();
+        self.times = retained.iter().map(|&row| self.times[row as usize]).collect();
     }
 }
 
 impl Column {
     /// Appends one row to a string column.
-    pub(crate) fn push_text(&mut self, text: Option<&[u8]>) {
+    pub(crate) fn push_string(&mut self, value: Option<&[u8]>) {
         let rows = self.len();
-        if let ColumnData::String(texts) = &mut self.data {
-            texts.push(text.unwrap_or_default());
+        if let ColumnData::String(strings) = &mut self.data {
+            strings.push(value.unwrap_or_default());
         }
-        if text.is_none() && self.present.is_none() {
+        if value.is_none() && self.present.is_none() {
             self.present = Some(Bitmap::filled(rows, true));
         }
         if let Some(present) = &mut self.present {
-            present.push(text.is_some());
+            present.push(value.is_some());
         }
     }
 }
@@ -323,17 +334,17 @@ mod tests {
     use super::*;
 
     /// A write: timestamp, version (0 for none) and a subset of three fields.
-    type Written = (i64, u64, Vec<(u8, i64)>);
+    type TestWrite = (i64, u64, Vec<(u8, i64)>);
 
-    fn row((time, version, fields): &Written) -> Rows {
+    fn row((time, version, fields): &TestWrite) -> Rows {
         let mut rows = Rows { times: vec![*time], ..Rows::default() };
         for (field, value) in fields {
             rows.fields.push(Field { name: vec![b'a' + field], field_type: FieldType::Integer });
-            rows.columns.push(Column::of(&Value::Integer(*value)));
+            rows.columns.push(Column::from_value(&Value::Integer(*value)));
         }
         if *version > 0 {
-            rows.fields.push(of_rows());
-            rows.columns.push(Column::of(&Value::String(to_bytes((*version, 1)).to_vec())));
+            rows.fields.push(row_version_field());
+            rows.columns.push(Column::from_value(&Value::String(to_bytes((*version, 1)).to_vec())));
         }
         rows
     }
@@ -341,7 +352,7 @@ mod tests {
     /// Maps a timestamp and field name to a version and value.
     type Model = BTreeMap<(i64, Vec<u8>), (u64, i64)>;
 
-    fn put(model: &mut Model, (time, version, fields): &Written) {
+    fn put(model: &mut Model, (time, version, fields): &TestWrite) {
         for (field, value) in fields {
             let known = model.entry((*time, vec![b'a' + field])).or_insert((*version, *value));
             if known.0 <= *version {
@@ -351,20 +362,22 @@ mod tests {
     }
 
     fn read(rows: &Rows) -> Model {
-        let versions = Versions::of(rows);
+        let versions = VersionColumns::new(rows);
         let mut model = Model::new();
         for (at, field) in rows.fields.iter().enumerate().filter(|(_, field)| !is_version(&field.name)) {
             for (row, time) in rows.times.iter().enumerate() {
                 let Some(Value::Integer(value)) = rows.columns[at].get(row) else { continue };
-                let version =
-                    versions.of_value(at, row).first_chunk().map_or(0, |clock| u64::from_be_bytes(*clock));
+                let version = versions
+                    .value_version(at, row)
+                    .first_chunk()
+                    .map_or(0, |clock| u64::from_be_bytes(*clock));
                 model.insert((*time, field.name.clone()), (version, value));
             }
         }
         model
     }
 
-    fn written() -> impl Strategy<Value = Written> {
+    fn arbitrary_write() -> impl Strategy<Value = TestWrite> {
         let fields = prop::collection::btree_map(0u8..3, any::<i64>(), 1..4);
         (0i64..4, 0u64..6, fields)
             .prop_map(|(time, version, fields)| (time, version, fields.into_iter().collect()))
@@ -373,10 +386,10 @@ mod tests {
     proptest! {
         /// Merges all at once and in stages, then checks deleting, filtering and stripping by version.
         #[test]
-        fn of_each_field_the_greatest_version_stays_however_rows_are_put_together(
-            writes in prop::collection::vec(written(), 1..20),
+        fn highest_version_wins_per_field_in_any_merge_order(
+            writes in prop::collection::vec(arbitrary_write(), 1..20),
             first in 0usize..20,
-            forgotten in (0u64..7, 0u64..7),
+            stripped in (0u64..7, 0u64..7),
             deleted in (0i64..4, 0i64..4, 0u64..7),
         ) {
             let (mut model, mut rows) = (Model::new(), Rows::default());
@@ -384,51 +397,51 @@ mod tests {
                 put(&mut model, write);
                 rows.append(&row(write));
                 if at == first {
-                    rows.bring_to_order();
+                    rows.sort_and_deduplicate();
                     prop_assert_eq!(read(&rows), model.clone());
                 }
             }
             let mut in_steps = rows.clone();
-            rows.bring_to_order();
+            rows.sort_and_deduplicate();
             prop_assert!(rows.is_in_order());
             prop_assert_eq!(read(&rows), model.clone());
-            if in_steps.bring_in(1).is_some() {
-                in_steps.merge_from(0);
+            if in_steps.sort_appended(1).is_some() {
+                in_steps.deduplicate_from(0);
                 prop_assert_eq!(read(&in_steps), model.clone());
             }
 
             let mut older = rows.clone();
             let range = TimeRange::new(deleted.0, deleted.1);
             older.remove_older(range, (deleted.2, 0));
-            let is_left = |time: i64, version: u64| !range.contains(time) || version >= deleted.2.max(1);
-            let left = model.iter().filter(|((time, _), (version, _))| is_left(*time, *version));
-            let left: Model = left.map(|(key, value)| (key.clone(), *value)).collect();
+            let is_retained = |time: i64, version: u64| !range.contains(time) || version >= deleted.2.max(1);
+            let retained = model.iter().filter(|((time, _), (version, _))| is_retained(*time, *version));
+            let retained: Model = retained.map(|(key, value)| (key.clone(), *value)).collect();
             if rows.has_versions() && deleted.2 > 0 {
-                prop_assert_eq!(read(&older), left);
+                prop_assert_eq!(read(&older), retained);
             }
 
             // Filter by version range, as when sending data to another node. Every value then has a version.
-            let (mut part, since, end, settled) = (rows.clone(), deleted.2, forgotten.1, forgotten.0);
-            part.count_as((3, 1));
-            part.keep_within(&((since, 0)..(end, 0)), (settled, 0));
-            let known = |version: u64| if version == 0 { settled.saturating_sub(1) } else { version };
+            let (mut part, since, end, replicated) = (rows.clone(), deleted.2, stripped.1, stripped.0);
+            part.set_version_floor((3, 1));
+            part.retain_versions(&((since, 0)..(end, 0)), (replicated, 0));
+            let known = |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
             let is_within = |version: u64| known(version) >= since && (version == 0 || version < end);
-            let wanted = model.iter().filter(|(_, (version, _))| is_within(*version));
-            let wanted: Model =
-                wanted.map(|(key, (version, value))| (key.clone(), (known(*version), *value))).collect();
+            let expected = model.iter().filter(|(_, (version, _))| is_within(*version));
+            let expected: Model =
+                expected.map(|(key, (version, value))| (key.clone(), (known(*version), *value))).collect();
             prop_assert!(part.is_in_order());
-            prop_assert_eq!(read(&part), wanted);
+            prop_assert_eq!(read(&part), expected);
 
-            rows.forget_versions(&((forgotten.0, 0)..(forgotten.1, 0)));
+            rows.strip_versions(&((stripped.0, 0)..(stripped.1, 0)));
             for (version, _) in model.values_mut() {
-                *version = if (forgotten.0..forgotten.1).contains(version) { 0 } else { *version };
+                *version = if (stripped.0..stripped.1).contains(version) { 0 } else { *version };
             }
             // Stripping also removes the floor that was given to unversioned values.
             let mut floored = rows.clone();
-            floored.count_as((3, 1));
+            floored.set_version_floor((3, 1));
             floored.append(&row(&(9, 3, vec![(0, 0)])));
-            floored.bring_to_order();
-            floored.forget_versions(&((0, 0)..(0, 0)));
+            floored.sort_and_deduplicate();
+            floored.strip_versions(&((0, 0)..(0, 0)));
             model.insert((9, b"a".to_vec()), (3, 0));
             prop_assert_eq!(read(&floored), model.clone());
             model.remove(&(9, b"a".to_vec()));

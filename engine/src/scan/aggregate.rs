@@ -10,19 +10,19 @@
 use std::collections::HashSet;
 
 use super::budget::Budget;
-use super::cursor::{Cursor, Piece, Unread};
+use super::cursor::{Cursor, CursorItem, UnreadBlock};
 use super::partial::PartialTable;
-use super::projection::{Output, Projection, SeriesProjection, converted};
+use super::projection::{Output, Projection, SeriesProjection, convert_column};
 use super::request::{PartialCall, PartialKind};
-use super::source::{ColumnFacts, FoundSeries, Sources};
-use super::window::start_of_both;
+use super::source::{ColumnStats, FoundSeries, Sources};
+use super::window::common_window_start;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::rows_max;
 use crate::model::{Rows, TimeRange, Value, Window, kernel};
 
 /// Computes partial aggregates. Holds the parameters shared by all series of a scan.
-pub struct Fold<'a, D: Disk> {
+pub struct PartialAggregator<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
     pub calls: &'a [PartialCall],
@@ -32,22 +32,22 @@ pub struct Fold<'a, D: Disk> {
 }
 
 /// The partial aggregates of one tag set, and the bytes reserved for them.
-pub struct FoldState {
+pub struct AggregationState {
     pub table: PartialTable,
-    held: u64,
+    reserved: u64,
 }
 
 /// An unread block that may contain a window's minimum or maximum.
 struct Candidate {
     slot: usize,
     value: Value,
-    unread: std::rc::Rc<Unread>,
+    unread: std::rc::Rc<UnreadBlock>,
 }
 
 /// The outcome of evaluating a call from a block's statistics.
-enum Answer {
+enum StatsOutcome {
     /// The block contributes nothing to the call.
-    Done,
+    Skip,
     /// The statistics were sufficient, and the call now has a value from this series.
     Found,
     /// The block may contain the minimum or maximum.
@@ -57,49 +57,49 @@ enum Answer {
 }
 
 /// Approximate cost in nanoseconds of aggregating one value, charged to the yield budget.
-const FOLD_UNITS: u64 = 2;
+const VALUE_NS: u64 = 2;
 /// Fixed cost in nanoseconds of a call, regardless of the row count.
-const FOLD_CALL_UNITS: u64 = 100;
+const CALL_NS: u64 = 100;
 /// Cost in nanoseconds of evaluating a call from block statistics.
-const ANSWER_UNITS: u64 = 60;
+const STATS_NS: u64 = 60;
 
-impl<D: Disk> Fold<'_, D> {
-    pub fn state(&self) -> FoldState {
+impl<D: Disk> PartialAggregator<'_, D> {
+    pub fn new_state(&self) -> AggregationState {
         let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types());
-        FoldState { table, held: 0 }
+        AggregationState { table, reserved: 0 }
     }
 
     /// Adds one series to the aggregates.
-    pub async fn series(&self, state: &mut FoldState, found: &FoundSeries) -> Result<()> {
+    pub async fn add_series(&self, state: &mut AggregationState, found: &FoundSeries) -> Result<()> {
         let Some(series) = self.projection.for_series(&found.key) else { return Ok(()) };
-        let is_end = |kind: PartialKind| matches!(kind, PartialKind::First | PartialKind::Last);
-        if self.window.is_none() && self.calls.iter().all(|call| is_end(call.kind)) {
+        let is_first_or_last = |kind: PartialKind| matches!(kind, PartialKind::First | PartialKind::Last);
+        if self.window.is_none() && self.calls.iter().all(|call| is_first_or_last(call.kind)) {
             for kind in [PartialKind::First, PartialKind::Last] {
                 if self.calls.iter().any(|call| call.kind == kind) {
-                    self.end(state, found, &series, kind).await?;
+                    self.add_first_or_last(state, found, &series, kind).await?;
                 }
             }
         } else {
-            self.whole(state, found, &series).await?;
+            self.add_all_blocks(state, found, &series).await?;
         }
         let bytes = state.table.bytes() as u64;
-        self.budget.change(&mut state.held, bytes)
+        self.budget.resize(&mut state.reserved, bytes)
     }
 
     /// Returns the tag set's window starts and partial aggregates, and releases its memory reservation.
     pub fn finish(
         &self,
-        state: FoldState,
+        state: AggregationState,
         descending: bool,
     ) -> (Vec<i64>, Vec<super::request::PartialColumn>) {
-        self.budget.give_back(state.held);
+        self.budget.release(state.reserved);
         state.table.finish(descending)
     }
 
     /// Aggregates a whole series in ascending time order.
-    async fn whole(
+    async fn add_all_blocks(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         found: &FoundSeries,
         series: &SeriesProjection,
     ) -> Result<()> {
@@ -107,17 +107,17 @@ impl<D: Disk> Fold<'_, D> {
             Cursor::new(self.sources, found.occurrences.iter().cloned(), self.time, false, usize::MAX);
         let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
         let all: Vec<usize> = (0..self.calls.len()).collect();
-        while let Some(piece) = cursor.next(self.sources, &found.key, &self.projection.wanted).await? {
-            match piece {
-                Piece::Rows(rows) => {
-                    self.rows(state, series, rows).await;
+        while let Some(item) = cursor.next(self.sources, &found.key, &self.projection.fields).await? {
+            match item {
+                CursorItem::Rows(rows) => {
+                    self.add_rows(state, series, rows).await;
                 }
-                Piece::Unread(unread) => {
-                    self.unread(state, series, &cursor, unread, &all, &mut candidates, &mut []).await?;
+                CursorItem::Unread(unread) => {
+                    self.add_block(state, series, &cursor, unread, &all, &mut candidates, &mut []).await?;
                 }
             }
             let bytes = state.table.bytes() as u64;
-            self.budget.change(&mut state.held, bytes)?;
+            self.budget.resize(&mut state.reserved, bytes)?;
         }
         for (call, candidate) in candidates.into_iter().enumerate() {
             if let Some(candidate) = candidate {
@@ -129,9 +129,9 @@ impl<D: Disk> Fold<'_, D> {
 
     /// Evaluates the `first` or `last` calls of a query without windows. Scans from the corresponding end of
     /// the series until every call is resolved.
-    async fn end(
+    async fn add_first_or_last(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         found: &FoundSeries,
         series: &SeriesProjection,
         kind: PartialKind,
@@ -147,7 +147,7 @@ impl<D: Disk> Fold<'_, D> {
         let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
         let slot = state.table.slot(self.time.start);
         loop {
-            let Some(bound) = cursor.bound(self.sources, &found.key, &self.projection.wanted).await? else {
+            let Some(bound) = cursor.bound(self.sources, &found.key, &self.projection.fields).await? else {
                 break;
             };
             for (call, is_found) in is_found.iter_mut().enumerate() {
@@ -157,14 +157,14 @@ impl<D: Disk> Fold<'_, D> {
             if missing.is_empty() {
                 break;
             }
-            match cursor.next(self.sources, &found.key, &self.projection.wanted).await? {
+            match cursor.next(self.sources, &found.key, &self.projection.fields).await? {
                 None => break,
-                Some(Piece::Rows(rows)) => {
-                    let there = self.rows(state, series, rows).await;
-                    is_found.iter_mut().zip(there).for_each(|(found, there)| *found |= there);
+                Some(CursorItem::Rows(rows)) => {
+                    let has_value = self.add_rows(state, series, rows).await;
+                    is_found.iter_mut().zip(has_value).for_each(|(found, has_value)| *found |= has_value);
                 }
-                Some(Piece::Unread(unread)) => {
-                    self.unread(state, series, &cursor, unread, &missing, &mut candidates, &mut is_found)
+                Some(CursorItem::Unread(unread)) => {
+                    self.add_block(state, series, &cursor, unread, &missing, &mut candidates, &mut is_found)
                         .await?;
                 }
             }
@@ -173,27 +173,37 @@ impl<D: Disk> Fold<'_, D> {
     }
 
     /// Aggregates decoded rows. Returns, for each call, whether the rows had a value.
-    async fn rows(&self, state: &mut FoldState, series: &SeriesProjection, rows: Rows) -> Vec<bool> {
+    async fn add_rows(
+        &self,
+        state: &mut AggregationState,
+        series: &SeriesProjection,
+        rows: Rows,
+    ) -> Vec<bool> {
         // Every output column uses memory in every row, so process wide rows in smaller batches.
         let rows_max = rows_max(self.projection.outputs.len());
         if rows.len() <= rows_max {
-            return self.some_rows(state, series, rows).await;
+            return self.add_row_batch(state, series, rows).await;
         }
-        let mut there = vec![false; self.calls.len()];
+        let mut has_value = vec![false; self.calls.len()];
         for start in (0..rows.len()).step_by(rows_max) {
-            let part = rows.part(start, rows.len().min(start + rows_max));
-            let in_part = self.some_rows(state, series, part).await;
-            there.iter_mut().zip(in_part).for_each(|(there, in_part)| *there |= in_part);
+            let part = rows.slice(start, rows.len().min(start + rows_max));
+            let in_part = self.add_row_batch(state, series, part).await;
+            has_value.iter_mut().zip(in_part).for_each(|(has_value, in_part)| *has_value |= in_part);
         }
-        there
+        has_value
     }
 
-    async fn some_rows(&self, state: &mut FoldState, series: &SeriesProjection, rows: Rows) -> Vec<bool> {
+    async fn add_row_batch(
+        &self,
+        state: &mut AggregationState,
+        series: &SeriesProjection,
+        rows: Rows,
+    ) -> Vec<bool> {
         let rows = self.projection.project(series, rows);
-        state.table.fold_rows(&rows.times, &rows.columns);
+        state.table.add_rows(&rows.times, &rows.columns);
         self.sources
             .pace
-            .spent(300 + (FOLD_CALL_UNITS + FOLD_UNITS * rows.len() as u64) * self.calls.len() as u64)
+            .consume(300 + (CALL_NS + VALUE_NS * rows.len() as u64) * self.calls.len() as u64)
             .await;
         self.calls
             .iter()
@@ -206,12 +216,12 @@ impl<D: Disk> Fold<'_, D> {
 
     /// Aggregates an unread block for the given calls. Sets `is_found`, which may be empty, for calls that
     /// got a value.
-    async fn unread(
+    async fn add_block(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         series: &SeriesProjection,
         cursor: &Cursor,
-        unread: Unread,
+        unread: UnreadBlock,
         calls: &[usize],
         candidates: &mut [Option<Candidate>],
         is_found: &mut [bool],
@@ -225,43 +235,43 @@ impl<D: Disk> Fold<'_, D> {
             }
         }
         let block = &unread.block;
-        let start = start_of_both(self.window, self.time.start, block.time_min, block.time_max);
-        let Some(start) = start.filter(|_| series.filter().is_none() && unread.is_whole) else {
-            let rows = cursor.read(self.sources, &unread, &self.projection.wanted).await?;
-            let there = self.rows(state, series, rows).await;
-            is_found.iter_mut().zip(there).for_each(|(found, there)| *found |= there);
+        let start = common_window_start(self.window, self.time.start, block.time_min, block.time_max);
+        let Some(start) = start.filter(|_| series.filter().is_none() && unread.is_fully_in_range) else {
+            let rows = cursor.read(self.sources, &unread, &self.projection.fields).await?;
+            let has_value = self.add_rows(state, series, rows).await;
+            is_found.iter_mut().zip(has_value).for_each(|(found, has_value)| *found |= has_value);
             return Ok(());
         };
         let slot = state.table.slot(start);
-        let mut read = Vec::new();
+        let mut to_read = Vec::new();
         let mut extremes = Vec::new();
         for call in calls.iter().copied() {
-            self.sources.pace.spent(ANSWER_UNITS).await;
-            match self.answer(state, slot, call, &unread) {
-                Answer::Done => {}
-                Answer::Found => {
+            self.sources.pace.consume(STATS_NS).await;
+            match self.apply_stats(state, slot, call, &unread) {
+                StatsOutcome::Skip => {}
+                StatsOutcome::Found => {
                     if let Some(found) = is_found.get_mut(call) {
                         *found = true;
                     }
                 }
-                Answer::Extreme(value) => extremes.push((call, value)),
-                Answer::Read => read.push(call),
+                StatsOutcome::Extreme(value) => extremes.push((call, value)),
+                StatsOutcome::Read => to_read.push(call),
             }
         }
-        if !read.is_empty() {
+        if !to_read.is_empty() {
             // These columns must be read anyway, so compute their minimums and maximums now too.
-            let columns: HashSet<_> = read.iter().map(|call| self.calls[*call].column).collect();
+            let columns: HashSet<_> = to_read.iter().map(|call| self.calls[*call].column).collect();
             extremes.retain(|(call, _)| {
-                let is_along = columns.contains(&self.calls[*call].column);
-                if is_along {
-                    read.push(*call);
+                let is_read_anyway = columns.contains(&self.calls[*call].column);
+                if is_read_anyway {
+                    to_read.push(*call);
                 }
-                !is_along
+                !is_read_anyway
             });
-            let there = self.read_calls(state, cursor, slot, &read, &unread).await?;
-            for (call, there) in read.iter().zip(there) {
+            let has_value = self.read_calls(state, cursor, slot, &to_read, &unread).await?;
+            for (call, has_value) in to_read.iter().zip(has_value) {
                 if let Some(found) = is_found.get_mut(*call) {
-                    *found |= there;
+                    *found |= has_value;
                 }
             }
         }
@@ -272,10 +282,10 @@ impl<D: Disk> Fold<'_, D> {
         for (call, value) in extremes {
             let kind = self.calls[call].kind;
             match &candidates[call] {
-                Some(held) if held.slot == slot && !is_better(kind, &value, &held.value) => continue,
-                Some(held) if held.slot != slot => {
-                    if let Some(held) = candidates[call].take() {
-                        self.read_candidate(state, cursor, call, held).await?;
+                Some(current) if current.slot == slot && !is_better(kind, &value, &current.value) => continue,
+                Some(current) if current.slot != slot => {
+                    if let Some(current) = candidates[call].take() {
+                        self.read_candidate(state, cursor, call, current).await?;
                     }
                 }
                 _ => {}
@@ -287,7 +297,7 @@ impl<D: Disk> Fold<'_, D> {
 
     async fn read_candidate(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         cursor: &Cursor,
         call: usize,
         candidate: Candidate,
@@ -303,131 +313,138 @@ impl<D: Disk> Fold<'_, D> {
     /// had a value.
     async fn read_calls(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         cursor: &Cursor,
         slot: usize,
         calls: &[usize],
-        unread: &Unread,
+        unread: &UnreadBlock,
     ) -> Result<Vec<bool>> {
-        let mut wanted: Vec<Vec<u8>> = Vec::new();
-        let mut is_wanted = HashSet::new();
+        let mut fields: Vec<Vec<u8>> = Vec::new();
+        let mut seen = HashSet::new();
         for call in calls {
-            if let Output::Field { wanted: at, .. } = &self.projection.outputs[self.calls[*call].column]
-                && is_wanted.insert(*at)
+            if let Output::Field { field_index: at, .. } = &self.projection.outputs[self.calls[*call].column]
+                && seen.insert(*at)
             {
-                wanted.push(self.projection.wanted[*at].clone());
+                fields.push(self.projection.fields[*at].clone());
             }
         }
-        let rows = cursor.read(self.sources, unread, &wanted).await?;
+        let rows = cursor.read(self.sources, unread, &fields).await?;
         if !rows.has_mixed_types() {
-            return Ok(self.fold_calls(state, slot, calls, &rows).await);
+            return Ok(self.aggregate_calls(state, slot, calls, &rows).await);
         }
-        let mut there = vec![false; calls.len()];
+        let mut has_value = vec![false; calls.len()];
         for run in rows.runs_of_one_type() {
-            let in_run = self.fold_calls(state, slot, calls, &run).await;
-            there.iter_mut().zip(in_run).for_each(|(there, in_run)| *there |= in_run);
+            let in_run = self.aggregate_calls(state, slot, calls, &run).await;
+            has_value.iter_mut().zip(in_run).for_each(|(has_value, in_run)| *has_value |= in_run);
         }
-        Ok(there)
+        Ok(has_value)
     }
 
     /// Aggregates rows of one window in which every field has a single column. Returns which calls had a
     /// value.
-    async fn fold_calls(
+    async fn aggregate_calls(
         &self,
-        state: &mut FoldState,
+        state: &mut AggregationState,
         slot: usize,
         calls: &[usize],
         rows: &Rows,
     ) -> Vec<bool> {
         let finder = rows.finder();
-        let mut there = Vec::with_capacity(calls.len());
+        let mut has_value = Vec::with_capacity(calls.len());
         for call in calls {
-            self.sources.pace.spent(FOLD_CALL_UNITS + FOLD_UNITS * rows.len() as u64).await;
-            let Output::Field { wanted, as_type, cast } = &self.projection.outputs[self.calls[*call].column]
+            self.sources.pace.consume(CALL_NS + VALUE_NS * rows.len() as u64).await;
+            let Output::Field { field_index: wanted, as_type, cast } =
+                &self.projection.outputs[self.calls[*call].column]
             else {
-                there.push(false);
+                has_value.push(false);
                 continue;
             };
-            let name = &self.projection.wanted[*wanted];
+            let name = &self.projection.fields[*wanted];
             let stored = finder.position(name).map(|at| &rows.columns[at]);
             let column = stored.and_then(|column| {
                 if column.field_type() == *as_type {
                     Some(std::borrow::Cow::Borrowed(column))
                 } else {
-                    converted(column.clone(), *as_type, *cast).map(std::borrow::Cow::Owned)
+                    convert_column(column.clone(), *as_type, *cast).map(std::borrow::Cow::Owned)
                 }
             });
-            there.push(column.is_some_and(|column| {
-                state.table.fold_call(slot, *call, &rows.times, &column);
+            has_value.push(column.is_some_and(|column| {
+                state.table.add_call_rows(slot, *call, &rows.times, &column);
                 kernel::first_present(column.present.as_ref(), 0..column.len()).is_some()
             }));
         }
-        there
+        has_value
     }
 
     /// Evaluates a call from the statistics of a block that fits in one window.
-    fn answer(&self, state: &mut FoldState, slot: usize, call: usize, unread: &Unread) -> Answer {
+    fn apply_stats(
+        &self,
+        state: &mut AggregationState,
+        slot: usize,
+        call: usize,
+        unread: &UnreadBlock,
+    ) -> StatsOutcome {
         let PartialCall { column, kind } = self.calls[call];
-        let Output::Field { wanted, as_type, cast } = &self.projection.outputs[column] else {
-            return Answer::Done;
+        let Output::Field { field_index: wanted, as_type, cast } = &self.projection.outputs[column] else {
+            return StatsOutcome::Skip;
         };
         let block = &unread.block;
-        let facts = match self.sources.facts(block, &self.projection.wanted[*wanted]) {
-            None => return Answer::Read,
-            Some(None) => return Answer::Done,
-            Some(Some(facts)) => facts,
+        let stats = match self.sources.column_stats(block, &self.projection.fields[*wanted]) {
+            None => return StatsOutcome::Read,
+            Some(None) => return StatsOutcome::Skip,
+            Some(Some(stats)) => stats,
         };
-        if facts.count == 0 {
-            return Answer::Done;
+        if stats.count == 0 {
+            return StatsOutcome::Skip;
         }
-        if facts.field_type != *as_type {
-            let none = crate::model::Column::empty(facts.field_type);
-            return match converted(none, *as_type, *cast) {
-                None => Answer::Done,
+        if stats.field_type != *as_type {
+            let empty = crate::model::Column::empty(stats.field_type);
+            return match convert_column(empty, *as_type, *cast) {
+                None => StatsOutcome::Skip,
                 Some(_) if kind == PartialKind::Count => {
-                    state.table.add_count(slot, call, facts.count as u64);
-                    Answer::Found
+                    state.table.add_count(slot, call, stats.count as u64);
+                    StatsOutcome::Found
                 }
-                Some(_) => Answer::Read,
+                Some(_) => StatsOutcome::Read,
             };
         }
-        let ColumnFacts { count, min, max, sum, first, last, .. } = facts;
+        let ColumnStats { count, min, max, sum, first, last, .. } = stats;
         let (earliest, latest) = (block.time_min, block.time_max);
         let is_full = count == block.rows;
         match kind {
             PartialKind::Count => {
                 state.table.add_count(slot, call, count as u64);
-                Answer::Found
+                StatsOutcome::Found
             }
             PartialKind::Sum => match sum {
                 Some(sum) => {
                     state.table.add_sum(slot, call, &sum);
-                    Answer::Found
+                    StatsOutcome::Found
                 }
-                None => Answer::Read,
+                None => StatsOutcome::Read,
             },
             PartialKind::Min | PartialKind::Max => {
                 let value = if kind == PartialKind::Min { min } else { max };
                 match value {
-                    None => Answer::Read,
+                    None => StatsOutcome::Read,
                     Some(value) if state.table.could_win(slot, call, &value, earliest, latest) => {
-                        Answer::Extreme(value)
+                        StatsOutcome::Extreme(value)
                     }
-                    Some(_) => Answer::Done,
+                    Some(_) => StatsOutcome::Skip,
                 }
             }
             PartialKind::First | PartialKind::Last => {
                 let (value, time) =
                     if kind == PartialKind::First { (first, earliest) } else { (last, latest) };
                 if !state.table.could_win_at(slot, call, earliest, latest) {
-                    return Answer::Done;
+                    return StatsOutcome::Skip;
                 }
                 match value {
                     Some(value) if is_full => {
                         state.table.offer(slot, call, time, &value);
-                        Answer::Found
+                        StatsOutcome::Found
                     }
-                    _ => Answer::Read,
+                    _ => StatsOutcome::Read,
                 }
             }
         }
@@ -435,13 +452,13 @@ impl<D: Disk> Fold<'_, D> {
 }
 
 /// Returns whether a later block's minimum or maximum beats the current one. The earlier block wins ties.
-fn is_better(kind: PartialKind, new: &Value, held: &Value) -> bool {
+fn is_better(kind: PartialKind, new: &Value, current: &Value) -> bool {
     use std::cmp::Ordering;
-    let order = match (new, held) {
-        (Value::Float(new), Value::Float(held)) => new.partial_cmp(held),
-        (Value::Integer(new), Value::Integer(held)) => Some(new.cmp(held)),
-        (Value::Unsigned(new), Value::Unsigned(held)) => Some(new.cmp(held)),
-        (Value::Boolean(new), Value::Boolean(held)) => Some(new.cmp(held)),
+    let order = match (new, current) {
+        (Value::Float(new), Value::Float(current)) => new.partial_cmp(current),
+        (Value::Integer(new), Value::Integer(current)) => Some(new.cmp(current)),
+        (Value::Unsigned(new), Value::Unsigned(current)) => Some(new.cmp(current)),
+        (Value::Boolean(new), Value::Boolean(current)) => Some(new.cmp(current)),
         _ => None,
     };
     order == Some(if kind == PartialKind::Min { Ordering::Less } else { Ordering::Greater })

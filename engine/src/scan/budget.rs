@@ -8,7 +8,7 @@ use crate::pool::Reservation;
 /// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
 /// Dropping the budget releases everything.
 pub struct Budget {
-    held: Cell<u64>,
+    used: Cell<u64>,
     peak: Cell<u64>,
     max: u64,
     reservation: Option<RefCell<Reservation>>,
@@ -16,47 +16,48 @@ pub struct Budget {
 
 impl Budget {
     pub fn new(max: u64, reservation: Option<Reservation>) -> Self {
-        Self { held: Cell::new(0), peak: Cell::new(0), max, reservation: reservation.map(RefCell::new) }
+        Self { used: Cell::new(0), peak: Cell::new(0), max, reservation: reservation.map(RefCell::new) }
     }
 
     /// Reserves `bytes`. Returns `Error::Budget` if that would exceed the scan's limit or the core's pool.
-    pub fn take(&self, bytes: u64) -> Result<()> {
-        let wanted = self.held.get() + bytes;
+    pub fn reserve(&self, bytes: u64) -> Result<()> {
+        let wanted = self.used.get() + bytes;
         if wanted > self.max {
-            return Err(Error::Budget { wanted, max: self.max });
+            return Err(Error::Budget { requested: wanted, max: self.max });
         }
         if let Some(reservation) = &self.reservation {
             let mut reservation = reservation.borrow_mut();
-            reservation
-                .grow(bytes)
-                .map_err(|_| Error::Budget { wanted, max: self.held.get() + reservation.free() })?;
+            reservation.grow(bytes).map_err(|_| Error::Budget {
+                requested: wanted,
+                max: self.used.get() + reservation.free(),
+            })?;
         }
-        self.held.set(wanted);
+        self.used.set(wanted);
         self.peak.set(self.peak.get().max(wanted));
         Ok(())
     }
 
-    pub fn give_back(&self, bytes: u64) {
-        let bytes = bytes.min(self.held.get());
-        self.held.set(self.held.get() - bytes);
+    pub fn release(&self, bytes: u64) {
+        let bytes = bytes.min(self.used.get());
+        self.used.set(self.used.get() - bytes);
         if let Some(reservation) = &self.reservation {
             reservation.borrow_mut().shrink(bytes);
         }
     }
 
     /// Resizes one reservation from `reserved` to `new_size` bytes, and updates `reserved` on success.
-    pub fn change(&self, held: &mut u64, now: u64) -> Result<()> {
-        if now > *held {
-            self.take(now - *held)?;
+    pub fn resize(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+        if new_size > *reserved {
+            self.reserve(new_size - *reserved)?;
         } else {
-            self.give_back(*held - now);
+            self.release(*reserved - new_size);
         }
-        *held = now;
+        *reserved = new_size;
         Ok(())
     }
 
-    pub fn held(&self) -> u64 {
-        self.held.get()
+    pub fn used(&self) -> u64 {
+        self.used.get()
     }
 
     /// Returns the peak usage in bytes.
@@ -65,6 +66,6 @@ impl Budget {
     }
 
     pub fn free(&self) -> u64 {
-        self.max - self.held.get()
+        self.max - self.used.get()
     }
 }

@@ -16,63 +16,63 @@
 
 use std::collections::VecDeque;
 
-use super::source::{Block, First, Found, Occurrence, Sources};
-use crate::compact::ordering::merged;
+use super::source::{Block, LimitHint, Occurrence, SeriesLocation, Sources};
+use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Rows, TimeRange, in_parts};
+use crate::model::{Rows, TimeRange, split_for_merge};
 
 /// The next part of a series, returned by [`Cursor::next`].
-pub enum Piece {
+pub enum CursorItem {
     /// A block that no other source or tombstone overlaps. Read it with [`Cursor::read`].
-    Unread(Unread),
+    Unread(UnreadBlock),
     /// Rows within the time range that are not deleted. Never empty.
     Rows(Rows),
 }
 
 /// A block that has not been read yet. See [`CursorItem::Unread`].
-pub struct Unread {
+pub struct UnreadBlock {
     pub occurrence: Occurrence,
     pub block: Block,
     /// True if all of the block's rows are within the cursor's time range.
-    pub is_whole: bool,
+    pub is_fully_in_range: bool,
 }
 
 /// Iterates over one series of a scan. Holds at most one decoded block per input.
 pub struct Cursor {
-    lanes: Vec<Lane>,
+    inputs: Vec<CursorInput>,
     time: TimeRange,
     descending: bool,
     /// A hint for how many rows the caller will need.
-    rows_wanted: usize,
+    rows_hint: usize,
     /// A stack of batches to merge and return before anything else, with the next batch on top. Each batch
     /// holds the rows of several inputs, in input order.
     overlapping: Vec<Vec<Rows>>,
 }
 
-struct Lane {
-    found: Found,
+struct CursorInput {
+    location: SeriesLocation,
     /// Contains all remaining rows. Narrows as blocks are listed.
     span: TimeRange,
     blocks: Option<VecDeque<Block>>,
     /// The time range of the blocks that the last listing omitted. They are listed once `blocks` is
     /// exhausted.
-    older: Option<TimeRange>,
-    is_listed_before: bool,
+    unlisted: Option<TimeRange>,
+    was_listed: bool,
     /// The unconsumed rows of the most recently read block.
     head: Option<Rows>,
     /// The deletes that apply to this input's source.
-    removed: Vec<Mask>,
+    masks: Vec<Mask>,
 }
 
 /// Maps a timestamp to a sort key that ascends in the scan direction. The mapping is its own inverse.
 #[inline]
-fn directed(time: i64, descending: bool) -> i64 {
+fn directed_time(time: i64, descending: bool) -> i64 {
     if descending { !time } else { time }
 }
 
-impl Lane {
+impl CursorInput {
     /// Returns the directed time bounds of the next block, or `None` if the input is exhausted.
     fn extent(&self, time: TimeRange, descending: bool) -> Option<(i64, i64)> {
         let (first, last) = if let Some(rows) = &self.head {
@@ -92,26 +92,26 @@ impl Cursor {
     /// the caller may stop.
     pub fn new<D: Disk>(
         sources: &Sources<D>,
-        occurrences: impl IntoIterator<Item = Found>,
+        occurrences: impl IntoIterator<Item = SeriesLocation>,
         time: TimeRange,
         descending: bool,
-        rows_wanted: usize,
+        rows_hint: usize,
     ) -> Self {
-        let lanes = occurrences
+        let inputs = occurrences
             .into_iter()
-            .map(|found| (sources.span(found.occurrence), found))
+            .map(|location| (sources.span(location.occurrence), location))
             .filter(|(span, _)| span.overlaps(&time))
-            .map(|(span, found)| Lane {
-                found,
+            .map(|(span, location)| CursorInput {
+                location,
                 span,
                 blocks: None,
-                older: None,
-                is_listed_before: false,
+                unlisted: None,
+                was_listed: false,
                 head: None,
-                removed: Vec::new(),
+                masks: Vec::new(),
             })
             .collect();
-        Self { lanes, time, descending, rows_wanted, overlapping: Vec::new() }
+        Self { inputs, time, descending, rows_hint, overlapping: Vec::new() }
     }
 
     /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
@@ -120,7 +120,7 @@ impl Cursor {
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
-        wanted: &[Vec<u8>],
+        fields: &[Vec<u8>],
     ) -> Result<Option<i64>> {
         if let Some(rows) = self.overlapping.last() {
             let near = match self.descending {
@@ -130,11 +130,11 @@ impl Cursor {
             return Ok(near.copied());
         }
         loop {
-            let Some((lane, near, _)) = self.nearest() else { return Ok(None) };
-            if self.lanes[lane].blocks.is_some() {
-                return Ok(Some(directed(near, self.descending)));
+            let Some((input, near, _)) = self.nearest() else { return Ok(None) };
+            if self.inputs[input].blocks.is_some() {
+                return Ok(Some(directed_time(near, self.descending)));
             }
-            self.list(lane, sources, key, wanted).await?;
+            self.list_blocks(input, sources, key, fields).await?;
         }
     }
 
@@ -143,43 +143,43 @@ impl Cursor {
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
-        wanted: &[Vec<u8>],
-    ) -> Result<Option<Piece>> {
+        fields: &[Vec<u8>],
+    ) -> Result<Option<CursorItem>> {
         loop {
             if let Some(rows) = self.overlapping.pop() {
-                return Ok(Some(Piece::Rows(merged(rows, &sources.pace).await)));
+                return Ok(Some(CursorItem::Rows(merge_rows(rows, &sources.pace).await)));
             }
-            let Some((lane, _, far)) = self.nearest() else { return Ok(None) };
-            let beside: Vec<usize> = (0..self.lanes.len())
+            let Some((input, _, far)) = self.nearest() else { return Ok(None) };
+            let others: Vec<usize> = (0..self.inputs.len())
                 .filter(|other| {
-                    let extent = self.lanes[*other].extent(self.time, self.descending);
-                    *other != lane && extent.is_some_and(|(near, _)| near <= far)
+                    let extent = self.inputs[*other].extent(self.time, self.descending);
+                    *other != input && extent.is_some_and(|(near, _)| near <= far)
                 })
                 .collect();
             if let Some(unlisted) =
-                beside.iter().chain([&lane]).copied().find(|at| self.lanes[*at].blocks.is_none())
+                others.iter().chain([&input]).copied().find(|at| self.inputs[*at].blocks.is_none())
             {
-                self.list(unlisted, sources, key, wanted).await?;
+                self.list_blocks(unlisted, sources, key, fields).await?;
                 continue;
             }
-            if beside.is_empty() {
-                if let Some(piece) = self.take_alone(lane, sources, wanted).await? {
-                    return Ok(Some(piece));
+            if others.is_empty() {
+                if let Some(item) = self.take_non_overlapping(input, sources, fields).await? {
+                    return Ok(Some(item));
                 }
                 continue;
             }
-            if self.rows_wanted == 1
-                && let Some(row) = self.take_first_row(lane, &beside, sources, wanted)
+            if self.rows_hint == 1
+                && let Some(row) = self.take_first_row(input, &others, sources, fields)
             {
-                return Ok(Some(Piece::Rows(row)));
+                return Ok(Some(CursorItem::Rows(row)));
             }
-            let mut merging = beside;
-            merging.push(lane);
+            let mut merging = others;
+            merging.push(input);
             merging.sort_unstable();
             let mut is_all_read = true;
             for at in &merging {
-                is_all_read &= self.lanes[*at].head.is_some();
-                self.read_head(*at, sources, wanted).await?;
+                is_all_read &= self.inputs[*at].head.is_some();
+                self.read_head(*at, sources, fields).await?;
             }
             // Reading can shrink a block because of tombstones or the time range, so recheck the overlap
             // before merging.
@@ -193,22 +193,22 @@ impl Cursor {
     pub async fn read<D: Disk>(
         &self,
         sources: &Sources<D>,
-        unread: &Unread,
-        wanted: &[Vec<u8>],
+        unread: &UnreadBlock,
+        fields: &[Vec<u8>],
     ) -> Result<Rows> {
-        let mut rows = sources.read(&unread.block, wanted).await?;
-        if !unread.is_whole {
-            rows.cut_to(self.time);
+        let mut rows = sources.read(&unread.block, fields).await?;
+        if !unread.is_fully_in_range {
+            rows.retain_range(self.time);
         }
         Ok(rows)
     }
 
     /// Returns a partly consumed block from [`next`](Self::next) to the cursor. Iteration continues with the
     /// rows after `resume` in the cursor's direction.
-    pub fn put_back(&mut self, unread: Unread, resume: i64) {
-        self.go_past(resume);
-        let lane = self.lanes.iter_mut().find(|lane| lane.found.occurrence == unread.occurrence);
-        if let Some(blocks) = lane.and_then(|lane| lane.blocks.as_mut()) {
+    pub fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
+        self.advance_past(resume);
+        let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
+        if let Some(blocks) = input.and_then(|input| input.blocks.as_mut()) {
             blocks.push_front(unread.block);
         }
     }
@@ -216,90 +216,90 @@ impl Cursor {
     /// Returns the input whose next row may come first, and its directed extent.
     fn nearest(&mut self) -> Option<(usize, i64, i64)> {
         let (time, descending) = (self.time, self.descending);
-        for lane in &mut self.lanes {
+        for input in &mut self.inputs {
             // Drop leading blocks that are out of range because `put_back` narrowed the range.
-            while lane.head.is_none()
-                && let Some(blocks) = &mut lane.blocks
+            while input.head.is_none()
+                && let Some(blocks) = &mut input.blocks
                 && blocks
                     .front()
                     .is_some_and(|block| block.time_max < time.start || block.time_min >= time.end)
             {
                 blocks.pop_front();
             }
-            if lane.head.is_none()
-                && lane.blocks.as_ref().is_some_and(VecDeque::is_empty)
-                && let Some(older) = lane.older.take()
+            if input.head.is_none()
+                && input.blocks.as_ref().is_some_and(VecDeque::is_empty)
+                && let Some(unlisted) = input.unlisted.take()
             {
-                (lane.span, lane.blocks) = (older, None);
+                (input.span, input.blocks) = (unlisted, None);
             }
         }
-        self.lanes
+        self.inputs
             .iter()
             .enumerate()
-            .filter_map(|(at, lane)| lane.extent(time, descending).map(|(near, far)| (at, near, far)))
+            .filter_map(|(at, input)| input.extent(time, descending).map(|(near, far)| (at, near, far)))
             .min_by_key(|(_, near, _)| *near)
     }
 
-    async fn list<D: Disk>(
+    async fn list_blocks<D: Disk>(
         &mut self,
-        lane: usize,
+        input: usize,
         sources: &Sources<D>,
         key: &[u8],
-        wanted: &[Vec<u8>],
+        fields: &[Vec<u8>],
     ) -> Result<()> {
-        let Lane { found, span, is_listed_before, .. } = &self.lanes[lane];
+        let CursorInput { location: found, span, was_listed: is_listed_before, .. } = &self.inputs[input];
         // Use the hint only for the first listing. If that was not enough, all remaining blocks may be
         // needed.
-        let first = First { rows: self.rows_wanted, descending: self.descending };
-        let first = (!is_listed_before).then_some(first);
+        let hint = LimitHint { rows: self.rows_hint, descending: self.descending };
+        let hint = (!is_listed_before).then_some(hint);
         let time = TimeRange::new(self.time.start.max(span.start), self.time.end.min(span.end));
-        let listed = sources.list(found, key, wanted, time, first).await?;
+        let listed = sources.list(found, key, fields, time, hint).await?;
         let mut blocks = VecDeque::from(listed.blocks);
         if self.descending {
             blocks.make_contiguous().reverse();
         }
-        let lane = &mut self.lanes[lane];
-        if listed.older.is_none() {
-            lane.found.blocks = None;
+        let input = &mut self.inputs[input];
+        if listed.unlisted.is_none() {
+            input.location.blocks = None;
         }
-        (lane.blocks, lane.older, lane.is_listed_before) = (Some(blocks), listed.older, true);
-        lane.removed = listed.removed;
+        (input.blocks, input.unlisted, input.was_listed) = (Some(blocks), listed.unlisted, true);
+        input.masks = listed.masks;
         Ok(())
     }
 
-    async fn take_alone<D: Disk>(
+    async fn take_non_overlapping<D: Disk>(
         &mut self,
         at: usize,
         sources: &Sources<D>,
-        wanted: &[Vec<u8>],
-    ) -> Result<Option<Piece>> {
+        fields: &[Vec<u8>],
+    ) -> Result<Option<CursorItem>> {
         let time = self.time;
-        let lane = &mut self.lanes[at];
-        if lane.head.is_none()
-            && let Some(block) = lane.blocks.as_mut().and_then(VecDeque::pop_front)
+        let input = &mut self.inputs[at];
+        if input.head.is_none()
+            && let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front)
         {
             let span = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-            if !lane.removed.iter().any(|removed| removed.time.overlaps(&span)) {
-                let is_whole = time.start <= span.start && span.end <= time.end;
+            if !input.masks.iter().any(|removed| removed.time.overlaps(&span)) {
+                let is_fully_in_range = time.start <= span.start && span.end <= time.end;
                 let block = match block.rows {
-                    1 if is_whole => match block.into_rows() {
-                        Ok(rows) => return Ok(Some(Piece::Rows(rows))),
+                    1 if is_fully_in_range => match block.into_rows() {
+                        Ok(rows) => return Ok(Some(CursorItem::Rows(rows))),
                         Err(block) => block,
                     },
                     _ => block,
                 };
-                return Ok(Some(Piece::Unread(Unread {
-                    occurrence: lane.found.occurrence,
+                return Ok(Some(CursorItem::Unread(UnreadBlock {
+                    occurrence: input.location.occurrence,
                     block,
-                    is_whole,
+                    is_fully_in_range,
                 })));
             }
-            if let Some(blocks) = &mut lane.blocks {
+            if let Some(blocks) = &mut input.blocks {
                 blocks.push_front(block);
             }
         }
-        self.read_head(at, sources, wanted).await?;
-        Ok(self.lanes[at].head.take().map(Piece::Rows))
+        self.read_head(at, sources, fields).await?;
+        Ok(self.inputs[at].head.take().map(CursorItem::Rows))
     }
 
     /// Returns only the first row of an input's next block, if that row is known without reading the block
@@ -307,28 +307,28 @@ impl Cursor {
     fn take_first_row<D: Disk>(
         &mut self,
         at: usize,
-        beside: &[usize],
+        others: &[usize],
         sources: &Sources<D>,
-        wanted: &[Vec<u8>],
+        fields: &[Vec<u8>],
     ) -> Option<Rows> {
-        let near = |at: usize| self.lanes[at].extent(self.time, self.descending).map(|extent| extent.0);
+        let near = |at: usize| self.inputs[at].extent(self.time, self.descending).map(|extent| extent.0);
         let first = near(at)?;
-        if beside.iter().any(|other| near(*other).is_none_or(|near| near <= first)) {
+        if others.iter().any(|other| near(*other).is_none_or(|near| near <= first)) {
             return None;
         }
-        let (lane, time) = (&self.lanes[at], directed(first, self.descending));
-        let block = lane.blocks.as_ref().filter(|_| lane.head.is_none())?.front()?;
+        let (input, time) = (&self.inputs[at], directed_time(first, self.descending));
+        let block = input.blocks.as_ref().filter(|_| input.head.is_none())?.front()?;
         let is_edge = time == if self.descending { block.time_max } else { block.time_min };
-        if !is_edge || lane.removed.iter().any(|removed| removed.time.contains(time)) {
+        if !is_edge || input.masks.iter().any(|removed| removed.time.contains(time)) {
             return None;
         }
-        let row = sources.edge(block, wanted, self.descending)?;
-        self.go_past(time);
+        let row = sources.edge_row(block, fields, self.descending)?;
+        self.advance_past(time);
         Some(row)
     }
 
     /// Narrows the time range to the rows after `time` in the cursor's direction.
-    fn go_past(&mut self, time: i64) {
+    fn advance_past(&mut self, time: i64) {
         if self.descending {
             self.time.end = time;
         } else {
@@ -342,41 +342,41 @@ impl Cursor {
         &mut self,
         at: usize,
         sources: &Sources<D>,
-        wanted: &[Vec<u8>],
+        fields: &[Vec<u8>],
     ) -> Result<()> {
-        let lane = &mut self.lanes[at];
-        if lane.head.is_some() {
+        let input = &mut self.inputs[at];
+        if input.head.is_some() {
             return Ok(());
         }
-        let Some(block) = lane.blocks.as_mut().and_then(VecDeque::pop_front) else { return Ok(()) };
-        let mut rows = sources.read_to_merge(&block, wanted).await?;
-        rows.cut_to(self.time);
-        let lane = &mut self.lanes[at];
-        lane.removed.iter().for_each(|removed| removed.apply(&mut rows));
-        lane.head = (!rows.is_empty()).then_some(rows);
+        let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front) else { return Ok(()) };
+        let mut rows = sources.read_to_merge(&block, fields).await?;
+        rows.retain_range(self.time);
+        let input = &mut self.inputs[at];
+        input.masks.iter().for_each(|removed| removed.apply(&mut rows));
+        input.head = (!rows.is_empty()).then_some(rows);
         Ok(())
     }
 
     /// Takes rows from the heads of these inputs, up to the time at which the first head ends, and splits
     /// them into batches that are small enough to merge. All inputs must overlap the nearest one.
-    fn take_up_to_horizon(&mut self, lanes: &[usize]) -> Vec<Vec<Rows>> {
+    fn take_up_to_horizon(&mut self, inputs: &[usize]) -> Vec<Vec<Rows>> {
         let descending = self.descending;
-        let horizon = lanes
+        let horizon = inputs
             .iter()
-            .filter_map(|at| self.lanes[*at].extent(self.time, descending).map(|(_, far)| far))
+            .filter_map(|at| self.inputs[*at].extent(self.time, descending).map(|(_, far)| far))
             .min()
             .expect("BUG: inputs to merge must have rows");
-        let mut taken = Vec::with_capacity(lanes.len());
-        for at in lanes {
-            let lane = &mut self.lanes[*at];
-            let Some(rows) = lane.head.take() else { continue };
-            let (done, left) = split(rows, directed(horizon, descending), descending);
-            lane.head = (!left.is_empty()).then_some(left);
+        let mut taken = Vec::with_capacity(inputs.len());
+        for at in inputs {
+            let input = &mut self.inputs[*at];
+            let Some(rows) = input.head.take() else { continue };
+            let (done, left) = split(rows, directed_time(horizon, descending), descending);
+            input.head = (!left.is_empty()).then_some(left);
             if !done.is_empty() {
                 taken.push(done);
             }
         }
-        let mut parts = in_parts(taken);
+        let mut parts = split_for_merge(taken);
         parts.retain(|part| !part.is_empty());
         if !descending {
             parts.reverse();
@@ -389,15 +389,15 @@ impl Cursor {
 fn split(rows: Rows, horizon: i64, descending: bool) -> (Rows, Rows) {
     let (low, high) = if descending {
         let at = rows.times.partition_point(|time| *time < horizon);
-        cut(rows, at)
+        split_at_row(rows, at)
     } else {
         let at = rows.times.partition_point(|time| *time <= horizon);
-        cut(rows, at)
+        split_at_row(rows, at)
     };
     if descending { (high, low) } else { (low, high) }
 }
 
-fn cut(rows: Rows, at: usize) -> (Rows, Rows) {
+fn split_at_row(rows: Rows, at: usize) -> (Rows, Rows) {
     let length = rows.len();
     if at == 0 {
         return (Rows::default(), rows);

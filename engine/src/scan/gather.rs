@@ -5,11 +5,11 @@
 use crate::model::{Bitmap, Column, ColumnData, StringColumn};
 
 /// A chunk index and a row index within that chunk.
-pub type RowAt = (u32, u32);
+pub type RowRef = (u32, u32);
 
 /// Returns the columns of the rows listed in `order`. `chunks` holds each chunk's columns, which must have
 /// the same types in all chunks that `order` refers to.
-pub fn gather(chunks: &[&[Column]], order: &[RowAt]) -> Vec<Column> {
+pub fn gather(chunks: &[&[Column]], order: &[RowRef]) -> Vec<Column> {
     let Some(first) = order.first() else { return Vec::new() };
     // Fast path for consecutive rows of one chunk, typically a whole chunk of one series.
     if order.windows(2).all(|pair| pair[0].0 == pair[1].0 && pair[0].1 + 1 == pair[1].1) {
@@ -18,15 +18,15 @@ pub fn gather(chunks: &[&[Column]], order: &[RowAt]) -> Vec<Column> {
     }
     (0..chunks[first.0 as usize].len())
         .map(|at| {
-            let model = &chunks[first.0 as usize][at];
+            let template = &chunks[first.0 as usize][at];
             let columns: Vec<&Column> =
-                chunks.iter().map(|columns| columns.get(at).unwrap_or(model)).collect();
-            gather_column(&columns, model, order)
+                chunks.iter().map(|columns| columns.get(at).unwrap_or(template)).collect();
+            gather_column(&columns, template, order)
         })
         .collect()
 }
 
-fn gather_column(chunks: &[&Column], model: &Column, order: &[RowAt]) -> Column {
+fn gather_column(chunks: &[&Column], template: &Column, order: &[RowRef]) -> Column {
     macro_rules! gather {
         ($kind:ident) => {{
             let slices: Vec<_> = chunks
@@ -41,7 +41,7 @@ fn gather_column(chunks: &[&Column], model: &Column, order: &[RowAt]) -> Column 
             )
         }};
     }
-    let data = match &model.data {
+    let data = match &template.data {
         ColumnData::Float(_) => gather!(Float),
         ColumnData::Integer(_) => gather!(Integer),
         ColumnData::Unsigned(_) => gather!(Unsigned),
@@ -62,7 +62,7 @@ fn gather_column(chunks: &[&Column], model: &Column, order: &[RowAt]) -> Column 
     Column { data, present: (count < order.len()).then_some(present) }
 }
 
-fn gather_strings(chunks: &[&Column], order: &[RowAt]) -> StringColumn {
+fn gather_strings(chunks: &[&Column], order: &[RowRef]) -> StringColumn {
     let strings: Vec<Option<&StringColumn>> = chunks
         .iter()
         .map(|chunk| match &chunk.data {
@@ -70,7 +70,7 @@ fn gather_strings(chunks: &[&Column], order: &[RowAt]) -> StringColumn {
             _ => None,
         })
         .collect();
-    let text_of = |at: &RowAt| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
+    let text_of = |at: &RowRef| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
     let bytes = order.iter().map(|at| text_of(at).len()).sum();
     let mut gathered =
         StringColumn { ends: Vec::with_capacity(order.len()), bytes: Vec::with_capacity(bytes) };
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_in_the_order_given_with_their_gaps() {
+    fn gather_preserves_order_and_absent_values() {
         let text = |text: &str| Some(Value::String(text.as_bytes().to_vec()));
         let one = [
             column(FieldType::Integer, &[Some(Value::Integer(1)), None]),

@@ -42,17 +42,17 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
-use aggregate::Fold;
+use aggregate::PartialAggregator;
 use budget::Budget;
-use ordered::InOrder;
+use ordered::OrderedReader;
 use projection::Projection;
 use request::{PartialColumn, ScanChunk, ScanGroup, ScanOutput, ScanRequest};
-use rows::{CHUNK_ROWS, Merge, Reading, TOP_ROWS_MAX, Top};
+use rows::{CHUNK_ROWS, ReadContext, SeriesMerger, TOP_ROWS_MAX, TopRows};
 use source::{FoundSeries, ShardSources, Sources};
-use tag_sets::{BlockKeeping, Members, TagSets};
+use tag_sets::{BlockIndexRetention, Members, TagSets};
 
 pub use partial::merge_partials;
-pub use schema_query::catalog;
+pub use schema_query::query_schema;
 
 /// Approximate setup cost in nanoseconds per column or call. A request can have thousands of them.
 const COLUMN_NS: u64 = 200;
@@ -65,9 +65,9 @@ pub struct Scan<D: Disk> {
     budget: Budget,
     groups: TagSets<D>,
     /// Bytes reserved for the series of the current tag set.
-    group_held: u64,
+    group_bytes: u64,
     /// The reader for the tag set whose rows are being returned.
-    merging: Option<InOrder>,
+    reader: Option<OrderedReader>,
     ready: VecDeque<ScanChunk>,
     series_found: u64,
 }
@@ -83,11 +83,11 @@ impl<D: Disk> Scan<D> {
         reservation: Option<Reservation>,
     ) -> Result<Self> {
         let shards = ShardSources::open_all(views, request.time).await?;
-        Self::over(shards, request, reservation).await
+        Self::from_sources(shards, request, reservation).await
     }
 
     /// Starts a scan over sources that are already open. See [`Scan::start`].
-    pub async fn over(
+    pub async fn from_sources(
         shards: Vec<ShardSources<D>>,
         request: ScanRequest,
         reservation: Option<Reservation>,
@@ -103,15 +103,15 @@ impl<D: Disk> Scan<D> {
             }
         }
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
-        sources.pace.spent(COLUMN_NS * request.columns.len() as u64).await;
+        sources.pace.consume(COLUMN_NS * request.columns.len() as u64).await;
         Ok(Self {
             sources,
             projection: Projection::new(&request)?,
             budget: Budget::new(request.budget_bytes, reservation),
             request,
             groups: TagSets::Unresolved,
-            group_held: 0,
-            merging: None,
+            group_bytes: 0,
+            reader: None,
             ready: VecDeque::new(),
             series_found: 0,
         })
@@ -123,17 +123,17 @@ impl<D: Disk> Scan<D> {
             if let Some(chunk) = self.ready.pop_front() {
                 return Ok(Some(chunk));
             }
-            if let Some(mut merging) = self.merging.take() {
-                match merging.next(&self.reading()).await {
+            if let Some(mut reader) = self.reader.take() {
+                match reader.next(&self.read_context()).await {
                     Ok(Some(chunk)) => {
-                        self.merging = Some(merging);
+                        self.reader = Some(reader);
                         return Ok(Some(chunk));
                     }
-                    Ok(None) => merging.finish(&self.reading()),
-                    Err(Error::Budget { .. }) if merging.has_another_way() => {
-                        let passes = merging.in_passes(&self.reading());
-                        self.forget_group();
-                        self.merging = Some(passes);
+                    Ok(None) => reader.finish(&self.read_context()),
+                    Err(Error::Budget { .. }) if reader.can_fall_back() => {
+                        let passes = reader.into_multi_pass(&self.read_context());
+                        self.release_group();
+                        self.reader = Some(passes);
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -141,28 +141,28 @@ impl<D: Disk> Scan<D> {
             }
             let Some((group, members)) = self.next_group().await? else { return Ok(None) };
             match &self.request.output {
-                ScanOutput::Partials { .. } => self.fold(group, members).await?,
-                ScanOutput::Rows { limit, ahead: false } if (1..=TOP_ROWS_MAX).contains(limit) => {
-                    self.top(group, members, *limit).await?;
+                ScanOutput::Partials { .. } => self.aggregate(group, members).await?,
+                ScanOutput::Rows { limit, lookahead: false } if (1..=TOP_ROWS_MAX).contains(limit) => {
+                    self.read_top_rows(group, members, *limit).await?;
                 }
-                ScanOutput::Rows { limit, ahead } => {
-                    let (limit, ahead) = (*limit, *ahead);
-                    let merge = match self.merge(members, limit, ahead).await {
+                ScanOutput::Rows { limit, lookahead } => {
+                    let (limit, lookahead) = (*limit, *lookahead);
+                    let merge = match self.merge(members, limit, lookahead).await {
                         Ok(merge) => Some(merge),
-                        Err(Error::Budget { .. }) if !ahead => {
-                            self.forget_group();
+                        Err(Error::Budget { .. }) if !lookahead => {
+                            self.release_group();
                             None
                         }
                         Err(error) => return Err(error),
                     };
-                    self.merging = Some(self.in_order(group, merge, limit));
+                    self.reader = Some(self.ordered_reader(group, merge, limit));
                 }
             }
         }
     }
 
-    fn reading(&self) -> Reading<'_, D> {
-        Reading {
+    fn read_context(&self) -> ReadContext<'_, D> {
+        ReadContext {
             sources: &self.sources,
             projection: &self.projection,
             time: self.request.time,
@@ -172,27 +172,27 @@ impl<D: Disk> Scan<D> {
     }
 
     async fn next_group(&mut self) -> Result<Option<(ScanGroup, Members<D>)>> {
-        self.forget_group();
+        self.release_group();
         let next = self.groups.next(&self.sources, &self.request, &self.budget).await?;
-        Ok(next.map(|(group, members, held)| {
-            self.group_held = held;
+        Ok(next.map(|(group, members, bytes)| {
+            self.group_bytes = bytes;
             (group, members)
         }))
     }
 
     /// Releases the memory reserved for the series of the current tag set.
-    fn forget_group(&mut self) {
-        self.budget.give_back(std::mem::take(&mut self.group_held));
+    fn release_group(&mut self) {
+        self.budget.release(std::mem::take(&mut self.group_bytes));
     }
 
     async fn next_member(&mut self, members: &mut Members<D>) -> Result<Option<FoundSeries>> {
         match members {
             Members::List(list) => Ok(list.pop_front()),
-            Members::Stream { stream, counts } => {
+            Members::Stream { stream, counts_toward_limit } => {
                 let found = stream.next(&self.sources).await?;
-                if found.is_some() && *counts {
+                if found.is_some() && *counts_toward_limit {
                     self.series_found += 1;
-                    tag_sets::check_series(self.series_found, self.request.series_max)?;
+                    tag_sets::check_series_limit(self.series_found, self.request.series_max)?;
                 }
                 Ok(found)
             }
@@ -200,34 +200,34 @@ impl<D: Disk> Scan<D> {
     }
 
     /// Starts a merge of all series of a tag set.
-    async fn merge(&mut self, mut members: Members<D>, limit: u64, ahead: bool) -> Result<Merge> {
+    async fn merge(&mut self, mut members: Members<D>, limit: u64, lookahead: bool) -> Result<SeriesMerger> {
         let found = match members {
             Members::List(list) => list.into(),
             Members::Stream { .. } => {
-                let (mut found, mut keeping) = (Vec::new(), BlockKeeping::new(&self.budget));
+                let (mut found, mut retention) = (Vec::new(), BlockIndexRetention::new(&self.budget));
                 while let Some(mut series) = self.next_member(&mut members).await? {
-                    keeping.pass(&mut series);
+                    retention.retain_or_drop(&mut series);
                     let bytes = series.bytes() as u64;
-                    self.budget.take(bytes)?;
-                    self.group_held += bytes;
+                    self.budget.reserve(bytes)?;
+                    self.group_bytes += bytes;
                     found.push(series);
                 }
                 found
             }
         };
-        Merge::new(&self.reading(), found, limit, ahead).await
+        SeriesMerger::new(&self.read_context(), found, limit, lookahead).await
     }
 
-    async fn top(&mut self, group: ScanGroup, mut members: Members<D>, limit: u64) -> Result<()> {
-        let mut top = Top::new(limit);
+    async fn read_top_rows(&mut self, group: ScanGroup, mut members: Members<D>, limit: u64) -> Result<()> {
+        let mut top = TopRows::new(limit);
         while let Some(found) = self.next_member(&mut members).await? {
-            match top.series(&self.reading(), found).await {
+            match top.add_series(&self.read_context(), found).await {
                 Ok(()) => {}
                 // The rows do not fit in memory, so fall back to multiple passes.
                 Err(Error::Budget { .. }) => {
-                    top.give_up(&self.budget);
-                    self.forget_group();
-                    self.merging = Some(self.in_order(group, None, limit));
+                    top.abandon(&self.budget);
+                    self.release_group();
+                    self.reader = Some(self.ordered_reader(group, None, limit));
                     return Ok(());
                 }
                 Err(error) => return Err(error),
@@ -237,41 +237,41 @@ impl<D: Disk> Scan<D> {
         Ok(())
     }
 
-    fn in_order(&self, group: ScanGroup, merge: Option<Merge>, limit: u64) -> InOrder {
-        let filter = tag_sets::filter_of(&self.request, &group);
-        InOrder::new(group, merge, filter, self.request.series_max, limit)
+    fn ordered_reader(&self, group: ScanGroup, merge: Option<SeriesMerger>, limit: u64) -> OrderedReader {
+        let filter = tag_sets::tag_set_filter(&self.request, &group);
+        OrderedReader::new(group, merge, filter, self.request.series_max, limit)
     }
 
-    async fn fold(&mut self, group: ScanGroup, mut members: Members<D>) -> Result<()> {
+    async fn aggregate(&mut self, group: ScanGroup, mut members: Members<D>) -> Result<()> {
         let ScanOutput::Partials { window, calls } = self.request.output.clone() else { return Ok(()) };
         let descending = self.request.descending;
         let mut state = None;
         while let Some(found) = self.next_member(&mut members).await? {
-            let fold = self.folding(&calls, window);
-            let state = state.get_or_insert_with(|| fold.state());
-            self.sources.pace.spent(COLUMN_NS * calls.len() as u64).await;
-            fold.series(state, &found).await?;
+            let aggregator = self.aggregator(&calls, window);
+            let state = state.get_or_insert_with(|| aggregator.new_state());
+            self.sources.pace.consume(COLUMN_NS * calls.len() as u64).await;
+            aggregator.add_series(state, &found).await?;
         }
         let Some(state) = state else { return Ok(()) };
-        self.sources.pace.spent(COLUMN_NS * calls.len() as u64).await;
-        let (windows, partials) = self.folding(&calls, window).finish(state, descending);
+        self.sources.pace.consume(COLUMN_NS * calls.len() as u64).await;
+        let (windows, partials) = self.aggregator(&calls, window).finish(state, descending);
         for start in (0..windows.len()).step_by(CHUNK_ROWS) {
             let end = (start + CHUNK_ROWS).min(windows.len());
             self.ready.push_back(ScanChunk::Partials {
                 group: group.clone(),
                 windows: windows[start..end].to_vec(),
-                partials: partials.iter().map(|partial| part_of(partial, start, end)).collect(),
+                partials: partials.iter().map(|partial| slice_partial(partial, start, end)).collect(),
             });
         }
         Ok(())
     }
 
-    fn folding<'a>(
+    fn aggregator<'a>(
         &'a self,
         calls: &'a [request::PartialCall],
         window: Option<crate::model::Window>,
-    ) -> Fold<'a, D> {
-        Fold {
+    ) -> PartialAggregator<'a, D> {
+        PartialAggregator {
             sources: &self.sources,
             projection: &self.projection,
             calls,
@@ -282,8 +282,8 @@ impl<D: Disk> Scan<D> {
     }
 
     /// Returns the bytes currently reserved.
-    pub fn held_bytes(&self) -> u64 {
-        self.budget.held()
+    pub fn used_bytes(&self) -> u64 {
+        self.budget.used()
     }
 
     /// Returns the peak number of bytes reserved so far.
@@ -292,7 +292,7 @@ impl<D: Disk> Scan<D> {
     }
 }
 
-fn part_of(partial: &PartialColumn, start: usize, end: usize) -> PartialColumn {
+fn slice_partial(partial: &PartialColumn, start: usize, end: usize) -> PartialColumn {
     let times = partial.times.get(start..end).unwrap_or_default().to_vec();
     PartialColumn { values: partial.values.slice(start, end), times, tied: partial.tied }
 }

@@ -8,11 +8,11 @@
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 
-use super::gather::RowAt;
+use super::gather::RowRef;
 use super::projection::OutputRows;
 use super::request::{ScanChunk, ScanGroup};
-use super::rows::{Keys, Reading, SeriesRows, chunk_rows, directed, gathered};
-use super::source::{FoundSeries, Reads, Sources};
+use super::rows::{ChunkKeys, ReadContext, SeriesReader, chunk_rows, directed_time, gather_rows};
+use super::source::{AccessPattern, FoundSeries, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{TagFilter, TimeRange};
@@ -20,17 +20,17 @@ use crate::model::{TagFilter, TimeRange};
 /// Number of rows sorted or copied between yield checks.
 const STEP_ROWS: usize = 1024;
 /// Approximate cost in nanoseconds of sorting one row.
-const ORDERED_NS: u64 = 100;
+const SORT_ROW_NS: u64 = 100;
 /// Approximate cost in nanoseconds of visiting a series without reading it.
-const WALKED_NS: u64 = 1_000;
+const VISIT_SERIES_NS: u64 = 1_000;
 /// Memory overhead per retained row. Its entry counts twice, because entries are copied while a pass is
 /// sorted.
-const PLACE_BYTES: u64 = 2 * size_of::<Kept>() as u64;
+const ROW_ENTRY_BYTES: u64 = 2 * size_of::<RowEntry>() as u64;
 /// Memory overhead per series key and per chunk.
 const KEY_BYTES: u64 = 64;
 const CHUNK_BYTES: u64 = 256;
 /// A pass may use `1 / BUDGET_DIVISOR` of the free budget.
-const BUDGET_SHARE: u64 = 2;
+const BUDGET_DIVISOR: u64 = 2;
 
 /// A position in a tag set's row order: directed time, then series key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Position {
 /// A row retained by the current pass. Entries sort in output order, and no two have the same time and
 /// series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Kept {
+struct RowEntry {
     time: i64,
     /// The index of the series within the pass.
     series: u32,
@@ -51,62 +51,62 @@ struct Kept {
 }
 
 /// Reads the rows of one tag set in multiple passes. See the module documentation.
-pub struct Passes {
+pub struct MultiPassReader {
     /// The next pass starts after this position, or at the first row if `None`.
     after: Option<Position>,
     /// True if rows remain for a later pass.
-    is_more: bool,
+    has_more: bool,
     pass: Pass,
     /// The rows of the current pass that have not been returned, in reverse output order.
-    ordered: Vec<Kept>,
+    ordered: Vec<RowEntry>,
 }
 
 /// The rows collected so far by one pass.
 #[derive(Default)]
 struct Pass {
-    kept: BinaryHeap<Kept>,
+    entries: BinaryHeap<RowEntry>,
     chunks: Vec<Rc<OutputRows>>,
     /// The size of the chunks and keys, including rows that are no longer retained.
     bytes: u64,
     /// The index, key and retained row count of each series, sorted by index.
     series: Vec<(u32, Rc<Vec<u8>>, u32)>,
     /// Bytes reserved from the budget.
-    held: u64,
+    reserved: u64,
     /// True if rows after the last retained row were skipped.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Passes {
+impl MultiPassReader {
     /// Creates a reader for all rows after `after`.
     pub fn new(after: Option<Position>) -> Self {
-        Self { after, is_more: true, pass: Pass::default(), ordered: Vec::new() }
+        Self { after, has_more: true, pass: Pass::default(), ordered: Vec::new() }
     }
 
     /// Returns the next chunk of at most `rows_max` rows, or `None` at the end. `series_max` is the request's
     /// series limit.
     pub async fn next<D: Disk>(
         &mut self,
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         filter: Option<&TagFilter>,
         series_max: u64,
         group: &ScanGroup,
         rows_max: u64,
     ) -> Result<Option<ScanChunk>> {
         if self.ordered.is_empty() {
-            self.pass.drop_all(reading);
-            if !self.is_more || rows_max == 0 {
+            self.pass.clear(context);
+            if !self.has_more || rows_max == 0 {
                 return Ok(None);
             }
-            self.run(reading, filter, series_max).await?;
+            self.run_pass(context, filter, series_max).await?;
         }
-        let wanted = (chunk_rows(reading.projection.outputs.len()) as u64).min(rows_max) as usize;
-        let rows: Vec<Kept> = (0..wanted).map_while(|_| self.ordered.pop()).collect();
+        let count = (chunk_rows(context.projection.outputs.len()) as u64).min(rows_max) as usize;
+        let rows: Vec<RowEntry> = (0..count).map_while(|_| self.ordered.pop()).collect();
         let Some(last) = rows.last() else { return Ok(None) };
         self.after = Some(Position { time: last.time, key: self.pass.key(last.series).to_vec() });
-        let mut keys = Keys::default();
+        let mut keys = ChunkKeys::default();
         let series = rows.iter().map(|row| keys.position(row.series, self.pass.key(row.series))).collect();
-        let places: Vec<RowAt> = rows.iter().map(|row| (row.chunk, row.row)).collect();
-        let rows = gathered(&self.pass.chunks, &places);
+        let row_refs: Vec<RowRef> = rows.iter().map(|row| (row.chunk, row.row)).collect();
+        let rows = gather_rows(&self.pass.chunks, &row_refs);
         Ok(Some(ScanChunk::Rows {
             group: group.clone(),
             times: rows.times,
@@ -117,60 +117,64 @@ impl Passes {
     }
 
     /// Runs one pass over all series and stores the next rows in `ordered`.
-    async fn run<D: Disk>(
+    async fn run_pass<D: Disk>(
         &mut self,
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         filter: Option<&TagFilter>,
         series_max: u64,
     ) -> Result<()> {
-        let bytes_max = reading.budget.free() / BUDGET_SHARE;
-        let mut stream = reading.sources.series(filter, Reads::Everything).await?;
+        let bytes_max = context.budget.free() / BUDGET_DIVISOR;
+        let mut stream = context.sources.series(filter, AccessPattern::Everything).await?;
         let mut number = 0u32;
-        while let Some(found) = stream.next(reading.sources).await? {
+        while let Some(found) = stream.next(context.sources).await? {
             if series_max > 0 && u64::from(number) >= series_max {
                 let wanted = u64::from(number) + 1;
-                return Err(Error::Limit { name: "max-select-series".into(), wanted, max: series_max });
+                return Err(Error::Limit {
+                    name: "max-select-series".into(),
+                    requested: wanted,
+                    max: series_max,
+                });
             }
-            self.series(reading, found, number, bytes_max).await?;
+            self.add_series(context, found, number, bytes_max).await?;
             number += 1;
         }
-        self.is_more = self.pass.is_cut;
-        self.ordered = Vec::with_capacity(self.pass.kept.len());
-        while let Some(row) = self.pass.kept.pop() {
+        self.has_more = self.pass.is_truncated;
+        self.ordered = Vec::with_capacity(self.pass.entries.len());
+        while let Some(row) = self.pass.entries.pop() {
             self.ordered.push(row);
             if self.ordered.len().is_multiple_of(STEP_ROWS) {
-                reading.sources.pace.spent(STEP_ROWS as u64 * ORDERED_NS).await;
+                context.sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
             }
         }
         Ok(())
     }
 
     /// Adds the rows of one series that may belong to this pass.
-    async fn series<D: Disk>(
+    async fn add_series<D: Disk>(
         &mut self,
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         found: FoundSeries,
         number: u32,
         bytes_max: u64,
     ) -> Result<()> {
-        reading.sources.pace.spent(WALKED_NS).await;
-        let reading = Reading { time: self.time_left(reading, &found.key), ..*reading };
-        if reading.time.is_empty() {
+        context.sources.pace.consume(VISIT_SERIES_NS).await;
+        let context = ReadContext { time: self.remaining_time_range(context, &found.key), ..*context };
+        if context.time.is_empty() {
             return Ok(());
         }
-        let Some(mut series) = SeriesRows::open(&reading, found, usize::MAX) else { return Ok(()) };
-        while let Some(bound) = series.bound(&reading).await? {
-            if self.pass.is_behind(bound, number) {
+        let Some(mut series) = SeriesReader::open(&context, found, usize::MAX) else { return Ok(()) };
+        while let Some(bound) = series.bound(&context).await? {
+            if self.pass.is_past_cutoff(bound, number) {
                 break;
             }
-            let Some(mut rows) = series.next(&reading, usize::MAX).await? else { break };
+            let Some(mut rows) = series.next(&context, usize::MAX).await? else { break };
             let all = rows.len();
-            let useful = rows
-                .times
-                .partition_point(|time| !self.pass.is_behind(directed(*time, reading.descending), number));
-            rows.cut(0, useful);
-            self.pass.add(&reading, number, &series.key, rows);
-            self.pass.fit(reading.sources, reading.budget, bytes_max).await?;
+            let useful = rows.times.partition_point(|time| {
+                !self.pass.is_past_cutoff(directed_time(*time, context.descending), number)
+            });
+            rows.retain_range(0, useful);
+            self.pass.add(&context, number, &series.key, rows);
+            self.pass.reserve_or_shrink(context.sources, context.budget, bytes_max).await?;
             if useful < all {
                 break;
             }
@@ -179,13 +183,13 @@ impl Passes {
     }
 
     /// Returns the time range in which this series' rows follow those already returned.
-    fn time_left<D: Disk>(&self, reading: &Reading<'_, D>, key: &[u8]) -> TimeRange {
-        let Some(after) = &self.after else { return reading.time };
-        let time = directed(after.time, reading.descending);
+    fn remaining_time_range<D: Disk>(&self, context: &ReadContext<'_, D>, key: &[u8]) -> TimeRange {
+        let Some(after) = &self.after else { return context.time };
+        let time = directed_time(after.time, context.descending);
         // At the last returned timestamp, only series with greater keys remain.
         let is_done = key <= after.key.as_slice();
-        let TimeRange { start, end } = reading.time;
-        match (reading.descending, is_done) {
+        let TimeRange { start, end } = context.time;
+        match (context.descending, is_done) {
             (false, false) => TimeRange::new(start.max(time), end),
             (false, true) => TimeRange::new(start.max(time.saturating_add(1)), end),
             (true, false) => TimeRange::new(start, end.min(time.saturating_add(1))),
@@ -194,16 +198,16 @@ impl Passes {
     }
 
     /// Releases the reader's memory reservation.
-    pub fn finish<D: Disk>(mut self, reading: &Reading<'_, D>) {
-        self.pass.drop_all(reading);
+    pub fn finish<D: Disk>(mut self, context: &ReadContext<'_, D>) {
+        self.pass.clear(context);
     }
 }
 
 impl Pass {
     /// Returns whether a row must be left for a later pass because it follows the last row of a truncated
     /// pass.
-    fn is_behind(&self, time: i64, series: u32) -> bool {
-        self.is_cut && self.kept.peek().is_none_or(|last| (time, series) > (last.time, last.series))
+    fn is_past_cutoff(&self, time: i64, series: u32) -> bool {
+        self.is_truncated && self.entries.peek().is_none_or(|last| (time, series) > (last.time, last.series))
     }
 
     fn key(&self, series: u32) -> &[u8] {
@@ -211,7 +215,13 @@ impl Pass {
         at.map_or(&[], |at| self.series[at].1.as_slice())
     }
 
-    fn add<D: Disk>(&mut self, reading: &Reading<'_, D>, series: u32, key: &Rc<Vec<u8>>, rows: OutputRows) {
+    fn add<D: Disk>(
+        &mut self,
+        context: &ReadContext<'_, D>,
+        series: u32,
+        key: &Rc<Vec<u8>>,
+        rows: OutputRows,
+    ) {
         if rows.is_empty() {
             return;
         }
@@ -225,16 +235,16 @@ impl Pass {
         }
         // Series with few rows share chunks.
         let chunk_rows = chunk_rows(rows.columns.len());
-        let is_joined = self.chunks.last().is_some_and(|last| last.len() + rows.len() <= chunk_rows);
-        if !is_joined {
+        let fits_last_chunk = self.chunks.last().is_some_and(|last| last.len() + rows.len() <= chunk_rows);
+        if !fits_last_chunk {
             self.chunks.push(Rc::default());
             self.bytes += CHUNK_BYTES;
         }
         let number = self.chunks.len() as u32 - 1;
         let Some(chunk) = self.chunks.last_mut() else { return };
         let first = chunk.len() as u32;
-        self.kept.extend(rows.times.iter().enumerate().map(|(row, time)| Kept {
-            time: directed(*time, reading.descending),
+        self.entries.extend(rows.times.iter().enumerate().map(|(row, time)| RowEntry {
+            time: directed_time(*time, context.descending),
             series,
             chunk: number,
             row: first + row as u32,
@@ -249,61 +259,61 @@ impl Pass {
         }
     }
 
-    fn bytes_wanted(&self) -> u64 {
-        self.bytes + self.kept.len() as u64 * PLACE_BYTES
+    fn required_bytes(&self) -> u64 {
+        self.bytes + self.entries.len() as u64 * ROW_ENTRY_BYTES
     }
 
     /// Reserves memory for the retained rows. Drops the later half of them until they fit in both `bytes_max`
     /// and the budget.
-    async fn fit<D: Disk>(
+    async fn reserve_or_shrink<D: Disk>(
         &mut self,
         sources: &Sources<D>,
         budget: &super::budget::Budget,
         bytes_max: u64,
     ) -> Result<()> {
         loop {
-            let wanted = self.bytes_wanted();
-            let fits = wanted <= bytes_max || self.kept.len() <= 1;
-            match if fits { budget.change(&mut self.held, wanted) } else { Ok(()) } {
+            let required = self.required_bytes();
+            let fits = required <= bytes_max || self.entries.len() <= 1;
+            match if fits { budget.resize(&mut self.reserved, required) } else { Ok(()) } {
                 Ok(()) if fits => return Ok(()),
-                Err(error) if self.kept.len() <= 1 => return Err(error),
+                Err(error) if self.entries.len() <= 1 => return Err(error),
                 _ => self.halve(sources).await,
             }
         }
     }
 
     async fn halve<D: Disk>(&mut self, sources: &Sources<D>) {
-        let keep = self.kept.len().div_ceil(2).min(self.kept.len() - 1).max(1);
-        while self.kept.len() > keep {
-            let Some(row) = self.kept.pop() else { break };
+        let keep = self.entries.len().div_ceil(2).min(self.entries.len() - 1).max(1);
+        while self.entries.len() > keep {
+            let Some(row) = self.entries.pop() else { break };
             if let Ok(at) = self.series.binary_search_by_key(&row.series, |(number, _, _)| *number) {
                 self.series[at].2 -= 1;
             }
-            if self.kept.len().is_multiple_of(STEP_ROWS) {
-                sources.pace.spent(STEP_ROWS as u64 * ORDERED_NS).await;
+            if self.entries.len().is_multiple_of(STEP_ROWS) {
+                sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
             }
         }
-        self.is_cut = true;
+        self.is_truncated = true;
         self.series.retain(|(_, _, count)| *count > 0);
         // Rebuild the chunks without the dropped rows.
-        let mut kept = std::mem::take(&mut self.kept).into_vec();
-        let mut chunks = Vec::with_capacity(kept.len().div_ceil(STEP_ROWS));
+        let mut entries = std::mem::take(&mut self.entries).into_vec();
+        let mut chunks = Vec::with_capacity(entries.len().div_ceil(STEP_ROWS));
         let width = self.chunks.iter().map(|chunk| chunk.columns.len()).max().unwrap_or(0);
-        for (number, part) in kept.chunks_mut(chunk_rows(width)).enumerate() {
-            let places: Vec<RowAt> = part.iter().map(|row| (row.chunk, row.row)).collect();
-            chunks.push(Rc::new(gathered(&self.chunks, &places)));
+        for (number, part) in entries.chunks_mut(chunk_rows(width)).enumerate() {
+            let row_refs: Vec<RowRef> = part.iter().map(|row| (row.chunk, row.row)).collect();
+            chunks.push(Rc::new(gather_rows(&self.chunks, &row_refs)));
             part.iter_mut().zip(0..).for_each(|(row, at)| (row.chunk, row.row) = (number as u32, at));
-            sources.pace.spent(STEP_ROWS as u64 * ORDERED_NS).await;
+            sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
         }
-        self.kept = kept.into();
+        self.entries = entries.into();
         self.chunks = chunks;
         let keys: u64 = self.series.iter().map(|(_, key, _)| key.len() as u64 + KEY_BYTES).sum();
         let rows: u64 = self.chunks.iter().map(|chunk| chunk.bytes() + CHUNK_BYTES).sum();
         self.bytes = keys + rows;
     }
 
-    fn drop_all<D: Disk>(&mut self, reading: &Reading<'_, D>) {
-        reading.budget.give_back(self.held);
+    fn clear<D: Disk>(&mut self, context: &ReadContext<'_, D>) {
+        context.budget.release(self.reserved);
         *self = Self::default();
     }
 }

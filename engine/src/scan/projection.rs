@@ -3,7 +3,7 @@
 
 use hashbrown::HashMap;
 
-use super::filter::{Division, Program, SeriesProgram, Verdict, keep_selected};
+use super::filter::{Division, Program, SeriesMatch, SeriesProgram, keep_selected};
 use super::request::{ScanColumn, ScanRequest};
 use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
@@ -11,7 +11,7 @@ use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, Ta
 /// The fields that a scan decodes and the columns that it outputs. One per scan.
 pub struct Projection {
     /// The distinct names of the stored fields to decode.
-    pub wanted: Vec<Vec<u8>>,
+    pub fields: Vec<Vec<u8>>,
     positions: HashMap<Vec<u8>, usize>,
     pub outputs: Vec<Output>,
     /// The tags among the outputs.
@@ -25,7 +25,7 @@ pub struct Projection {
 
 /// One output column.
 pub enum Output {
-    Field { wanted: usize, as_type: FieldType, cast: bool },
+    Field { field_index: usize, as_type: FieldType, cast: bool },
     Tag { name: Vec<u8> },
 }
 
@@ -46,12 +46,12 @@ pub struct OutputRows {
 
 impl Projection {
     pub fn new(request: &ScanRequest) -> Result<Self> {
-        let mut wanted: Vec<Vec<u8>> = Vec::new();
+        let mut fields: Vec<Vec<u8>> = Vec::new();
         let mut positions: HashMap<Vec<u8>, usize> = HashMap::new();
         let mut position = |name: &Vec<u8>| {
             *positions.entry_ref(name).or_insert_with(|| {
-                wanted.push(name.clone());
-                wanted.len() - 1
+                fields.push(name.clone());
+                fields.len() - 1
             })
         };
         let outputs: Vec<Output> = request
@@ -59,7 +59,7 @@ impl Projection {
             .iter()
             .map(|column| match column {
                 ScanColumn::Field { name, as_type, cast } => {
-                    Output::Field { wanted: position(name), as_type: *as_type, cast: *cast }
+                    Output::Field { field_index: position(name), as_type: *as_type, cast: *cast }
                 }
                 ScanColumn::Tag { name } => Output::Tag { name: name.clone() },
             })
@@ -68,18 +68,18 @@ impl Projection {
             Output::Tag { name } => Some((name.clone(), at)),
             Output::Field { .. } => None,
         });
-        let tags = TagNames::at(tags);
+        let tags = TagNames::with_positions(tags);
         let filter =
             request.rows.as_ref().map(|expr| Program::compile(expr, Division::Integer)).transpose()?;
         let filter_fields = filter.iter().flat_map(Program::fields).map(position).collect();
-        let mut is_used = vec![false; wanted.len()];
+        let mut is_used = vec![false; fields.len()];
         let mut is_last_use: Vec<bool> = outputs
             .iter()
             .rev()
-            .map(|output| output.wanted().is_some_and(|at| !std::mem::replace(&mut is_used[at], true)))
+            .map(|output| output.field_index().is_some_and(|at| !std::mem::replace(&mut is_used[at], true)))
             .collect();
         is_last_use.reverse();
-        Ok(Self { wanted, positions, outputs, tags, is_last_use, filter, filter_fields })
+        Ok(Self { fields, positions, outputs, tags, is_last_use, filter, filter_fields })
     }
 
     /// Returns the type of each output.
@@ -92,14 +92,14 @@ impl Projection {
     pub fn for_series(&self, key: &[u8]) -> Option<SeriesProjection> {
         let filter = match &self.filter {
             None => None,
-            Some(program) => match program.verdict(&|name| series_key::tag_value(key, name)) {
-                Verdict::All => None,
-                Verdict::None => return None,
-                Verdict::Rows(program) => Some(program),
+            Some(program) => match program.match_series(&|name| series_key::tag_value(key, name)) {
+                SeriesMatch::All => None,
+                SeriesMatch::None => return None,
+                SeriesMatch::Rows(program) => Some(program),
             },
         };
         let mut tags = vec![None; self.outputs.len()];
-        self.tags.each(key, |at, value| {
+        self.tags.for_each(key, |at, value| {
             tags[at].get_or_insert_with(|| value.to_vec());
         });
         Some(SeriesProjection { filter, tags })
@@ -125,7 +125,7 @@ impl Projection {
     /// Implements [`project`](Self::project) for rows in which every field has a single column.
     fn project_one_type(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         let mut times = rows.times;
-        let mut stored: Vec<Option<Column>> = vec![None; self.wanted.len()];
+        let mut stored: Vec<Option<Column>> = vec![None; self.fields.len()];
         for (field, column) in rows.fields.into_iter().zip(rows.columns) {
             if let Some(at) = self.positions.get(&field.name) {
                 stored[*at] = Some(column);
@@ -146,11 +146,11 @@ impl Projection {
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
         for (at, output) in self.outputs.iter().enumerate() {
             columns.push(match output {
-                Output::Field { wanted, as_type, cast } => {
+                Output::Field { field_index: wanted, as_type, cast } => {
                     let column =
                         if self.is_last_use[at] { stored[*wanted].take() } else { stored[*wanted].clone() };
                     column
-                        .and_then(|column| converted(column, *as_type, *cast))
+                        .and_then(|column| convert_column(column, *as_type, *cast))
                         .unwrap_or_else(|| Column::absent_rows(*as_type, times.len()))
                 }
                 Output::Tag { .. } => tag_column(series.tags[at].as_deref(), times.len()),
@@ -172,20 +172,20 @@ impl Projection {
         time: i64,
         value: impl Fn(&[u8]) -> Option<Option<Value>>,
     ) -> Option<OutputRows> {
-        let mut is_kept = false;
+        let mut has_field = false;
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
         for (output, tag) in self.outputs.iter().zip(&series.tags) {
             columns.push(match output {
-                Output::Field { wanted, as_type, cast } => {
-                    let column = value(&self.wanted[*wanted])?.map(|value| Column::of(&value));
-                    let column = column.and_then(|column| converted(column, *as_type, *cast));
-                    is_kept |= column.is_some();
+                Output::Field { field_index: wanted, as_type, cast } => {
+                    let column = value(&self.fields[*wanted])?.map(|value| Column::from_value(&value));
+                    let column = column.and_then(|column| convert_column(column, *as_type, *cast));
+                    has_field |= column.is_some();
                     column.unwrap_or_else(|| Column::absent_rows(*as_type, 1))
                 }
                 Output::Tag { .. } => tag_column(tag.as_deref(), 1),
             });
         }
-        is_kept.then(|| OutputRows { times: vec![time], columns })
+        has_field.then(|| OutputRows { times: vec![time], columns })
     }
 
     /// Returns whether some output field has a value in every row, which guarantees that no row is dropped
@@ -193,8 +193,8 @@ impl Projection {
     pub fn keeps_every_row(&self, rows: &Rows) -> bool {
         let finder = rows.finder();
         self.outputs.iter().any(|output| match output {
-            Output::Field { wanted, as_type, .. } => {
-                let column = finder.position(&self.wanted[*wanted]).map(|at| &rows.columns[at]);
+            Output::Field { field_index: wanted, as_type, .. } => {
+                let column = finder.position(&self.fields[*wanted]).map(|at| &rows.columns[at]);
                 column.is_some_and(|column| column.present.is_none() && column.field_type() == *as_type)
             }
             Output::Tag { .. } => false,
@@ -231,14 +231,14 @@ impl SeriesProjection {
 impl Projection {
     /// Returns the name of the filter's field at index `at`.
     pub fn filter_field(&self, at: usize) -> Option<&[u8]> {
-        self.filter_fields.get(at).map(|wanted| self.wanted[*wanted].as_slice())
+        self.filter_fields.get(at).map(|index| self.fields[*index].as_slice())
     }
 }
 
 impl Output {
-    fn wanted(&self) -> Option<usize> {
+    fn field_index(&self) -> Option<usize> {
         match self {
-            Self::Field { wanted, .. } => Some(*wanted),
+            Self::Field { field_index: wanted, .. } => Some(*wanted),
             Self::Tag { .. } => None,
         }
     }
@@ -267,7 +267,7 @@ impl OutputRows {
     }
 
     /// Keeps only the rows in `start..end`.
-    pub fn cut(&mut self, start: usize, end: usize) {
+    pub fn retain_range(&mut self, start: usize, end: usize) {
         if start == 0 && end == self.len() {
             return;
         }
@@ -286,7 +286,7 @@ fn tag_column(value: Option<&[u8]>, rows: usize) -> Column {
 }
 
 /// Converts a column to `as_type`. Returns `None` if the conversion is not allowed.
-pub fn converted(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
+pub fn convert_column(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
     if column.field_type() == as_type {
         return Some(column);
     }
@@ -320,15 +320,15 @@ mod tests {
     use crate::model::Value;
 
     #[test]
-    fn numbers_convert_as_asked_and_other_types_do_not_pass() {
+    fn only_numeric_types_are_converted() {
         let mut floats = Column::empty(FieldType::Float);
         floats.push(Some(&Value::Float(-2.7)));
         floats.push(None);
-        assert_eq!(converted(floats.clone(), FieldType::Integer, false), None);
-        let integers = converted(floats.clone(), FieldType::Integer, true).expect("a cast");
+        assert_eq!(convert_column(floats.clone(), FieldType::Integer, false), None);
+        let integers = convert_column(floats.clone(), FieldType::Integer, true).expect("a cast");
         assert_eq!((integers.get(0), integers.get(1)), (Some(Value::Integer(-2)), None));
-        let back = converted(integers, FieldType::Float, false).expect("a promotion");
+        let back = convert_column(integers, FieldType::Float, false).expect("a promotion");
         assert_eq!(back.get(0), Some(Value::Float(-2.0)));
-        assert_eq!(converted(floats, FieldType::String, true), None);
+        assert_eq!(convert_column(floats, FieldType::String, true), None);
     }
 }

@@ -53,7 +53,7 @@ pub enum ScanOutput {
     /// With `lookahead`, each row is sent at the sort position of the previous row of its series, and the
     /// first row of every series is sent up front. The coordinator then always knows the next row of each
     /// series. With a limit, the output includes the successors of the first `limit` rows.
-    Rows { limit: u64, ahead: bool },
+    Rows { limit: u64, lookahead: bool },
     /// Partial aggregates per window. If `window` is `None`, the whole time range is one window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
 }
@@ -117,15 +117,20 @@ pub enum ScanChunk {
 impl ScanChunk {
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
-        let text = |texts: &[Vec<u8>]| texts.iter().map(|text| text.len() + 24).sum::<usize>();
+        let string_bytes =
+            |texts: &[Vec<u8>]| texts.iter().map(|string_bytes| string_bytes.len() + 24).sum::<usize>();
         let bytes = match self {
             Self::Rows { group, times, columns, series, series_keys } => {
                 let columns: usize = columns.iter().map(Column::bytes).sum();
-                text(&group.values) + text(series_keys) + 8 * times.len() + 4 * series.len() + columns
+                string_bytes(&group.values)
+                    + string_bytes(series_keys)
+                    + 8 * times.len()
+                    + 4 * series.len()
+                    + columns
             }
             Self::Partials { group, windows, partials } => {
                 let column = |partial: &PartialColumn| partial.values.bytes() + 8 * partial.times.len();
-                text(&group.values) + 8 * windows.len() + partials.iter().map(column).sum::<usize>()
+                string_bytes(&group.values) + 8 * windows.len() + partials.iter().map(column).sum::<usize>()
             }
         };
         bytes as u64
@@ -225,20 +230,20 @@ pub enum BinaryOp {
 
 /// A query for measurements, fields, tags or series. Deleted series and fields are not listed.
 #[derive(Debug, Clone, PartialEq)]
-pub struct CatalogRequest {
+pub struct SchemaQuery {
     pub shards: Vec<ShardRef>,
     /// `None` selects all measurements.
     pub measurements: Option<Vec<Vec<u8>>>,
     pub time: TimeRange,
     pub series: Option<TagFilter>,
-    pub what: CatalogKind,
+    pub kind: SchemaQueryKind,
     /// The maximum number of items, applied before merging with other cores. 0 means no limit.
     pub limit: u64,
     pub budget_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum CatalogKind {
+pub enum SchemaQueryKind {
     /// Names of measurements that have a matching series.
     Measurements,
     /// Fields with their types, and tag keys, per measurement.
@@ -247,7 +252,7 @@ pub enum CatalogKind {
     Series,
     /// The keys of the first series in `order`, with one key for each distinct sort key. If `rows` is set,
     /// series whose rows cannot pass it are skipped.
-    FirstSeries { order: SeriesOrder, rows: Option<Expr> },
+    TopSeries { order: SeriesOrder, rows: Option<Expr> },
     /// The distinct values of these tag keys. The limit applies to each measurement separately.
     TagValues { keys: Vec<Vec<u8>> },
     /// Counts for EXPLAIN: series, files, blocks, bytes.
@@ -263,7 +268,7 @@ pub enum SeriesOrder {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum CatalogReply {
+pub enum SchemaQueryReply {
     /// Sorted.
     Measurements(Vec<Vec<u8>>),
     /// Sorted by measurement.

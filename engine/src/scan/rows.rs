@@ -16,9 +16,9 @@ use std::collections::BinaryHeap;
 use std::rc::Rc;
 
 use super::budget::Budget;
-use super::cursor::{Cursor, Piece, Unread};
+use super::cursor::{Cursor, CursorItem, UnreadBlock};
 use super::filter::take_rows;
-use super::gather::{RowAt, gather};
+use super::gather::{RowRef, gather};
 use super::projection::{OutputRows, Projection, SeriesProjection};
 use super::request::{ScanChunk, ScanGroup};
 use super::source::{FoundSeries, Sources};
@@ -34,15 +34,15 @@ pub const CHUNK_ROWS: usize = 1024;
 pub const TOP_ROWS_MAX: u64 = 4096;
 /// Minimum number of rows that a merge buffers per series when memory is short, so that a block is read at
 /// most 64 times.
-const KEPT_ROWS_MIN: u64 = 16;
+const BUFFERED_ROWS_MIN: u64 = 16;
 /// Approximate cost in nanoseconds of each output value.
-const ROW_UNITS: u64 = 8;
+const VALUE_NS: u64 = 8;
 /// Approximate fixed cost in nanoseconds of each cursor item, and of each of its columns.
-const PIECE_UNITS: u64 = 500;
-const COLUMN_UNITS: u64 = 40;
+const ITEM_NS: u64 = 500;
+const COLUMN_NS: u64 = 40;
 
 /// The state shared by all series of a scan that returns rows.
-pub struct Reading<'a, D: Disk> {
+pub struct ReadContext<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
     pub time: TimeRange,
@@ -50,16 +50,16 @@ pub struct Reading<'a, D: Disk> {
     pub budget: &'a Budget,
 }
 
-impl<D: Disk> Reading<'_, D> {
+impl<D: Disk> ReadContext<'_, D> {
     /// Splits `rows` into the `first` rows in scan order and the rest.
-    fn cut(&self, rows: Rows, first: usize) -> (Rows, Rows) {
+    fn split_first_rows(&self, rows: Rows, first: usize) -> (Rows, Rows) {
         let at = if self.descending { rows.len() - first } else { first };
-        let (before, behind) = (rows.part(0, at), rows.part(at, rows.len()));
-        if self.descending { (behind, before) } else { (before, behind) }
+        let (before, after) = (rows.slice(0, at), rows.slice(at, rows.len()));
+        if self.descending { (after, before) } else { (before, after) }
     }
 
     /// Returns the last timestamp in scan order.
-    fn far_end(&self, times: &[i64]) -> i64 {
+    fn last_time(&self, times: &[i64]) -> i64 {
         let last = if self.descending { times.first() } else { times.last() };
         last.copied().unwrap_or_default()
     }
@@ -71,12 +71,12 @@ pub(super) fn chunk_rows(columns: usize) -> usize {
 }
 
 #[inline]
-pub(super) fn directed(time: i64, descending: bool) -> i64 {
+pub(super) fn directed_time(time: i64, descending: bool) -> i64 {
     if descending { !time } else { time }
 }
 
 /// Reads the projected rows of one series.
-pub(super) struct SeriesRows {
+pub(super) struct SeriesReader {
     pub(super) key: Rc<Vec<u8>>,
     cursor: Cursor,
     projection: SeriesProjection,
@@ -84,112 +84,112 @@ pub(super) struct SeriesRows {
     rest: Option<Rows>,
 }
 
-impl SeriesRows {
+impl SeriesReader {
     /// Opens a series, or returns `None` if none of its rows can pass the filter. `rows_hint` is the number
     /// of rows after which the caller may stop.
     pub(super) fn open<D: Disk>(
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         found: FoundSeries,
-        rows_wanted: usize,
+        rows_hint: usize,
     ) -> Option<Self> {
-        let projection = reading.projection.for_series(&found.key)?;
-        let Reading { sources, time, descending, .. } = *reading;
-        let cursor = Cursor::new(sources, found.occurrences, time, descending, rows_wanted);
+        let projection = context.projection.for_series(&found.key)?;
+        let ReadContext { sources, time, descending, .. } = *context;
+        let cursor = Cursor::new(sources, found.occurrences, time, descending, rows_hint);
         Some(Self { key: Rc::new(found.key), cursor, projection, rest: None })
     }
 
-    pub(super) async fn bound<D: Disk>(&mut self, reading: &Reading<'_, D>) -> Result<Option<i64>> {
-        let rest = self.rest.as_ref().and_then(|rest| match reading.descending {
+    pub(super) async fn bound<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<i64>> {
+        let rest = self.rest.as_ref().and_then(|rest| match context.descending {
             true => rest.times.last(),
             false => rest.times.first(),
         });
         let bound = match rest {
             Some(time) => Some(*time),
-            None => self.cursor.bound(reading.sources, &self.key, &reading.projection.wanted).await?,
+            None => self.cursor.bound(context.sources, &self.key, &context.projection.fields).await?,
         };
-        Ok(bound.map(|time| directed(time, reading.descending)))
+        Ok(bound.map(|time| directed_time(time, context.descending)))
     }
 
     /// Returns the next rows in scan order, or `None` at the end. The result is never empty, and `rows_max`
     /// is a soft limit.
     pub(super) async fn next<D: Disk>(
         &mut self,
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         rows_max: usize,
     ) -> Result<Option<OutputRows>> {
-        let wanted = &reading.projection.wanted;
+        let fields = &context.projection.fields;
         // Every output column uses memory in every row, so wide rows need a lower limit.
-        let wide_max = rows_max_of(reading.projection.outputs.len());
+        let wide_max = rows_max_of(context.projection.outputs.len());
         loop {
-            let rest = self.rest.take().map(Piece::Rows);
+            let rest = self.rest.take().map(CursorItem::Rows);
             let next = match rest {
                 Some(rest) => Some(rest),
-                None => self.cursor.next(reading.sources, &self.key, wanted).await?,
+                None => self.cursor.next(context.sources, &self.key, fields).await?,
             };
-            let Some(piece) = next else { return Ok(None) };
-            let (mut stored, mut unread, mut is_cut) = match piece {
-                Piece::Rows(rows) if rows.len() > rows_max && self.projection.filter().is_none() => {
-                    let (first, rest) = reading.cut(rows, rows_max.min(wide_max));
+            let Some(item) = next else { return Ok(None) };
+            let (mut stored, mut unread, mut is_truncated) = match item {
+                CursorItem::Rows(rows) if rows.len() > rows_max && self.projection.filter().is_none() => {
+                    let (first, rest) = context.split_first_rows(rows, rows_max.min(wide_max));
                     self.rest = Some(rest);
                     (first, None, false)
                 }
-                Piece::Rows(rows) => (rows, None, false),
-                Piece::Unread(unread) => {
+                CursorItem::Rows(rows) => (rows, None, false),
+                CursorItem::Unread(unread) => {
                     if let Some(filter) = self.projection.filter() {
                         let bounds = |at: usize| {
-                            let field = reading.projection.filter_field(at)?;
-                            reading.sources.bounds(&unread.block, field)
+                            let field = context.projection.filter_field(at)?;
+                            context.sources.bounds(&unread.block, field)
                         };
                         if !filter.may_pass(&bounds) {
                             continue;
                         }
                     }
                     if rows_max == 1
-                        && let Some(row) = self.edge(reading, &unread)
+                        && let Some(row) = self.first_row_without_read(context, &unread)
                     {
-                        reading.sources.pace.spent(ROW_UNITS * row.columns.len() as u64).await;
+                        context.sources.pace.consume(VALUE_NS * row.columns.len() as u64).await;
                         if unread.block.rows > 1 {
                             self.cursor.put_back(unread, row.times[0]);
                         }
                         return Ok(Some(row));
                     }
-                    let (rows, is_cut) = self.read(reading, &unread, rows_max).await?;
-                    (rows, Some(unread), is_cut)
+                    let (rows, is_truncated) = self.read(context, &unread, rows_max).await?;
+                    (rows, Some(unread), is_truncated)
                 }
             };
             if stored.len() > wide_max {
-                let (first, rest) = reading.cut(stored, wide_max);
+                let (first, rest) = context.split_first_rows(stored, wide_max);
                 stored = first;
                 if unread.is_some() && rows_max < wide_max {
                     // Too many series are open to buffer the rest, so read the block again later.
-                    is_cut = true;
+                    is_truncated = true;
                 } else {
-                    if let (Some(unread), true) = (unread.take(), is_cut) {
-                        self.cursor.put_back(unread, reading.far_end(&rest.times));
+                    if let (Some(unread), true) = (unread.take(), is_truncated) {
+                        self.cursor.put_back(unread, context.last_time(&rest.times));
                     }
                     self.rest = Some(rest);
                 }
             }
-            let columns = reading.projection.outputs.len() as u64 + 1;
-            let units = PIECE_UNITS + (COLUMN_UNITS + ROW_UNITS * stored.len() as u64) * columns;
-            reading.sources.pace.spent(units).await;
-            let mut resume = reading.far_end(&stored.times);
-            let mut rows = reading.projection.project(&self.projection, stored);
+            let columns = context.projection.outputs.len() as u64 + 1;
+            let cost_ns = ITEM_NS + (COLUMN_NS + VALUE_NS * stored.len() as u64) * columns;
+            context.sources.pace.consume(cost_ns).await;
+            let mut resume = context.last_time(&stored.times);
+            let mut rows = context.projection.project(&self.projection, stored);
             if let Some(unread) = unread {
                 if rows.len() > rows_max {
-                    let start = if reading.descending { rows.len() - rows_max } else { 0 };
-                    rows.cut(start, start + rows_max);
-                    resume = reading.far_end(&rows.times);
-                    is_cut = true;
+                    let start = if context.descending { rows.len() - rows_max } else { 0 };
+                    rows.retain_range(start, start + rows_max);
+                    resume = context.last_time(&rows.times);
+                    is_truncated = true;
                 }
-                if is_cut {
+                if is_truncated {
                     self.cursor.put_back(unread, resume);
                 }
             }
             if rows.is_empty() {
                 continue;
             }
-            if reading.descending && rows.len() > 1 {
+            if context.descending && rows.len() > 1 {
                 rows = reversed(&rows);
             }
             return Ok(Some(rows));
@@ -197,13 +197,17 @@ impl SeriesRows {
     }
 
     /// Returns an unread block's first row in scan order, if it is known without reading the block.
-    fn edge<D: Disk>(&self, reading: &Reading<'_, D>, unread: &Unread) -> Option<OutputRows> {
-        let Reading { sources, projection, descending, .. } = *reading;
-        if self.projection.filter().is_some() || !unread.is_whole {
+    fn first_row_without_read<D: Disk>(
+        &self,
+        context: &ReadContext<'_, D>,
+        unread: &UnreadBlock,
+    ) -> Option<OutputRows> {
+        let ReadContext { sources, projection, descending, .. } = *context;
+        if self.projection.filter().is_some() || !unread.is_fully_in_range {
             return None;
         }
         let block = &unread.block;
-        if let Some(row) = sources.cached_edge(block, descending) {
+        if let Some(row) = sources.cached_edge_row(block, descending) {
             return projection.keeps_every_row(&row).then(|| projection.project(&self.projection, row));
         }
         let time = if descending { block.time_max } else { block.time_min };
@@ -214,27 +218,27 @@ impl SeriesRows {
     /// any row. Also returns whether it was truncated.
     async fn read<D: Disk>(
         &self,
-        reading: &Reading<'_, D>,
-        unread: &Unread,
+        context: &ReadContext<'_, D>,
+        unread: &UnreadBlock,
         rows_max: usize,
     ) -> Result<(Rows, bool)> {
-        let wanted = &reading.projection.wanted;
+        let fields = &context.projection.fields;
         let is_filtered = self.projection.filter().is_some();
-        let rows = self.cursor.read(reading.sources, unread, wanted).await?;
-        if rows.len() <= rows_max || is_filtered || !reading.projection.keeps_every_row(&rows) {
+        let rows = self.cursor.read(context.sources, unread, fields).await?;
+        if rows.len() <= rows_max || is_filtered || !context.projection.keeps_every_row(&rows) {
             return Ok((rows, false));
         }
-        let start = if reading.descending { rows.len() - rows_max } else { 0 };
-        Ok((rows.part(start, start + rows_max), true))
+        let start = if context.descending { rows.len() - rows_max } else { 0 };
+        Ok((rows.slice(start, start + rows_max), true))
     }
 }
 
 fn reversed(rows: &OutputRows) -> OutputRows {
     let order: Vec<usize> = (0..rows.len()).rev().collect();
-    picked(rows, &order)
+    pick_rows(rows, &order)
 }
 
-fn picked(rows: &OutputRows, order: &[usize]) -> OutputRows {
+fn pick_rows(rows: &OutputRows, order: &[usize]) -> OutputRows {
     OutputRows {
         times: order.iter().map(|row| rows.times[*row]).collect(),
         columns: rows.columns.iter().map(|column| take_rows(column, order)).collect(),
@@ -242,7 +246,7 @@ fn picked(rows: &OutputRows, order: &[usize]) -> OutputRows {
 }
 
 /// Copies rows from several chunks in the given order.
-pub(super) fn gathered(chunks: &[Rc<OutputRows>], order: &[RowAt]) -> OutputRows {
+pub(super) fn gather_rows(chunks: &[Rc<OutputRows>], order: &[RowRef]) -> OutputRows {
     let times = order.iter().map(|(chunk, row)| chunks[*chunk as usize].times[*row as usize]).collect();
     let columns: Vec<&[Column]> = chunks.iter().map(|chunk| chunk.columns.as_slice()).collect();
     OutputRows { times, columns: gather(&columns, order) }
@@ -250,13 +254,13 @@ pub(super) fn gathered(chunks: &[Rc<OutputRows>], order: &[RowAt]) -> OutputRows
 
 /// The distinct series keys of a chunk's rows.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(super) struct ChunkKeys {
     pub(super) keys: Vec<Vec<u8>>,
     /// Maps a series' index in the tag set to its index in `keys`.
     positions: hashbrown::HashMap<u32, u32>,
 }
 
-impl Keys {
+impl ChunkKeys {
     pub(super) fn position(&mut self, series: u32, key: &[u8]) -> u32 {
         *self.positions.entry(series).or_insert_with(|| {
             self.keys.push(key.to_vec());
@@ -266,58 +270,64 @@ impl Keys {
 }
 
 /// The first `limit` rows of a tag set among the series seen so far. Used for small limits.
-pub struct Top {
+pub struct TopRows {
     limit: usize,
     /// (directed time, series index, chunk, row) of each retained row, in output order.
-    kept: Vec<(i64, u32, u32, u32)>,
+    entries: Vec<(i64, u32, u32, u32)>,
     chunks: Vec<Rc<OutputRows>>,
     /// The keys of the series that have retained rows, sorted by series index.
     keys: Vec<(u32, Rc<Vec<u8>>)>,
     next_series: u32,
-    held: u64,
+    reserved: u64,
 }
 
 /// Maximum number of candidate chunks before the retained rows are compacted into one.
 const TOP_CHUNKS_MAX: usize = 64;
 
-impl Top {
+impl TopRows {
     pub fn new(limit: u64) -> Self {
         let limit = limit as usize;
-        Self { limit, kept: Vec::new(), chunks: Vec::new(), keys: Vec::new(), next_series: 0, held: 0 }
+        Self { limit, entries: Vec::new(), chunks: Vec::new(), keys: Vec::new(), next_series: 0, reserved: 0 }
     }
 
     /// Returns the directed time at or after which rows of later series cannot be in the result.
-    fn worst(&self) -> Option<i64> {
-        if self.kept.len() < self.limit { None } else { self.kept.last().map(|row| row.0) }
+    fn cutoff(&self) -> Option<i64> {
+        if self.entries.len() < self.limit { None } else { self.entries.last().map(|row| row.0) }
     }
 
     /// Adds the qualifying rows of a series. Series must be added in key order.
-    pub async fn series<D: Disk>(&mut self, reading: &Reading<'_, D>, found: FoundSeries) -> Result<()> {
+    pub async fn add_series<D: Disk>(
+        &mut self,
+        context: &ReadContext<'_, D>,
+        found: FoundSeries,
+    ) -> Result<()> {
         let number = self.next_series;
         self.next_series += 1;
-        let Some(mut series) = SeriesRows::open(reading, found, self.limit) else { return Ok(()) };
+        let Some(mut series) = SeriesReader::open(context, found, self.limit) else { return Ok(()) };
         let mut taken = 0;
-        let mut is_known = false;
+        let mut is_key_stored = false;
         while taken < self.limit {
-            let Some(bound) = series.bound(reading).await? else { break };
+            let Some(bound) = series.bound(context).await? else { break };
             // For equal timestamps, the earlier series wins.
-            if self.worst().is_some_and(|worst| bound >= worst) {
+            if self.cutoff().is_some_and(|cutoff| bound >= cutoff) {
                 break;
             }
-            let Some(mut rows) = series.next(reading, self.limit - taken).await? else { break };
-            let useful = match self.worst() {
+            let Some(mut rows) = series.next(context, self.limit - taken).await? else { break };
+            let useful = match self.cutoff() {
                 None => rows.len(),
-                Some(worst) => rows.times.partition_point(|time| directed(*time, reading.descending) < worst),
+                Some(cutoff) => {
+                    rows.times.partition_point(|time| directed_time(*time, context.descending) < cutoff)
+                }
             };
             let is_last = useful < rows.len();
-            rows.cut(0, useful.min(self.limit - taken));
+            rows.retain_range(0, useful.min(self.limit - taken));
             taken += rows.len();
             if !rows.is_empty() {
-                if !is_known {
+                if !is_key_stored {
                     self.keys.push((number, series.key.clone()));
-                    is_known = true;
+                    is_key_stored = true;
                 }
-                self.add(reading, number, rows)?;
+                self.add(context, number, rows)?;
             }
             if is_last {
                 break;
@@ -326,64 +336,64 @@ impl Top {
         Ok(())
     }
 
-    fn add<D: Disk>(&mut self, reading: &Reading<'_, D>, series: u32, rows: OutputRows) -> Result<()> {
+    fn add<D: Disk>(&mut self, context: &ReadContext<'_, D>, series: u32, rows: OutputRows) -> Result<()> {
         let chunk = self.chunks.len() as u32;
         let times = rows.times.iter().enumerate();
-        self.kept.extend(
-            times.map(|(row, time)| (directed(*time, reading.descending), series, chunk, row as u32)),
+        self.entries.extend(
+            times.map(|(row, time)| (directed_time(*time, context.descending), series, chunk, row as u32)),
         );
         // Both runs are already sorted, so the stable sort only has to merge them.
-        self.kept.sort();
-        self.kept.truncate(self.limit);
+        self.entries.sort();
+        self.entries.truncate(self.limit);
         self.chunks.push(Rc::new(rows));
         if self.chunks.len() > TOP_CHUNKS_MAX {
             self.compact();
         }
         let rows: u64 = self.chunks.iter().map(|chunk| chunk.bytes()).sum();
-        reading.budget.change(&mut self.held, rows + 32 * self.kept.len() as u64)
+        context.budget.resize(&mut self.reserved, rows + 32 * self.entries.len() as u64)
     }
 
     fn compact(&mut self) {
-        let order: Vec<(u32, u32)> = self.kept.iter().map(|row| (row.2, row.3)).collect();
-        self.chunks = vec![Rc::new(gathered(&self.chunks, &order))];
-        for (at, row) in self.kept.iter_mut().enumerate() {
+        let order: Vec<(u32, u32)> = self.entries.iter().map(|row| (row.2, row.3)).collect();
+        self.chunks = vec![Rc::new(gather_rows(&self.chunks, &order))];
+        for (at, row) in self.entries.iter_mut().enumerate() {
             (row.2, row.3) = (0, at as u32);
         }
-        let mut numbers: Vec<u32> = self.kept.iter().map(|row| row.1).collect();
+        let mut numbers: Vec<u32> = self.entries.iter().map(|row| row.1).collect();
         numbers.sort_unstable();
         self.keys.retain(|(number, _)| numbers.binary_search(number).is_ok());
     }
 
     /// Discards the rows and releases their memory reservation.
-    pub fn give_up(self, budget: &Budget) {
-        budget.give_back(self.held);
+    pub fn abandon(self, budget: &Budget) {
+        budget.release(self.reserved);
     }
 
     /// Returns the result chunks and releases the memory reservation.
     pub fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
-        budget.give_back(self.held);
+        budget.release(self.reserved);
         // Usually all rows come from one series and need no compaction.
-        let is_one = |chunk: &Rc<OutputRows>| {
-            chunk.len() == self.kept.len() && self.kept.iter().zip(0..).all(|(row, at)| row.3 == at)
+        let is_compact = |chunk: &Rc<OutputRows>| {
+            chunk.len() == self.entries.len() && self.entries.iter().zip(0..).all(|(row, at)| row.3 == at)
         };
-        if self.chunks.len() != 1 || !is_one(&self.chunks[0]) {
+        if self.chunks.len() != 1 || !is_compact(&self.chunks[0]) {
             self.compact();
         }
         let mut chunks = Vec::new();
         let mut rows = self.chunks.pop().map(Rc::unwrap_or_clone).unwrap_or_default();
         let mut start = 0;
         let chunk_rows = chunk_rows(rows.columns.len());
-        while start < self.kept.len() {
-            let end = (start + chunk_rows).min(self.kept.len());
+        while start < self.entries.len() {
+            let end = (start + chunk_rows).min(self.entries.len());
             let part = if end - start == rows.len() {
                 std::mem::take(&mut rows)
             } else {
                 let mut part = rows.clone();
-                part.cut(start, end);
+                part.retain_range(start, end);
                 part
             };
-            let mut keys = Keys::default();
-            let series = self.kept[start..end]
+            let mut keys = ChunkKeys::default();
+            let series = self.entries[start..end]
                 .iter()
                 .map(|row| {
                     let at = self.keys.binary_search_by_key(&row.1, |(number, _)| *number);
@@ -404,66 +414,66 @@ impl Top {
 }
 
 /// A k-way merge of all series of a tag set. See the module documentation.
-pub struct Merge {
-    series: Vec<Merging>,
+pub struct SeriesMerger {
+    series: Vec<MergeInput>,
     /// (directed time, series index) of each series' next row. In lookahead mode, the time is that of the
     /// series' previous row.
     heap: BinaryHeap<Reverse<(i64, u32)>>,
-    ahead: bool,
+    lookahead: bool,
     /// The number of rows still needed. In lookahead mode, the first row of each series does not count.
-    left: u64,
+    rows_left: u64,
     /// In lookahead mode, the last heap time to output. Set when the limit is reached.
-    last: Option<i64>,
+    cutoff: Option<i64>,
     rows_max: Option<usize>,
 }
 
-struct Merging {
-    rows: SeriesRows,
+struct MergeInput {
+    rows: SeriesReader,
     /// Buffered rows. Those from index `at` onward have not been returned yet.
     chunk: Option<Rc<OutputRows>>,
     at: usize,
-    held: u64,
+    reserved: u64,
 }
 
 /// Memory used by each series in a merge before any rows are read.
 const SERIES_BYTES: u64 = 400;
 
-impl Merge {
+impl SeriesMerger {
     /// Creates a merge of all series of the tag set, which must be in key order. A `limit` of 0 means all
     /// rows.
     pub async fn new<D: Disk>(
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         found: Vec<FoundSeries>,
         limit: u64,
-        ahead: bool,
+        lookahead: bool,
     ) -> Result<Self> {
         let mut merge = Self {
             series: Vec::with_capacity(found.len()),
             heap: BinaryHeap::with_capacity(found.len()),
-            ahead,
-            left: if limit == 0 { u64::MAX } else { limit },
-            last: None,
+            lookahead,
+            rows_left: if limit == 0 { u64::MAX } else { limit },
+            cutoff: None,
             // Avoid reading a whole block for a single row.
-            rows_max: (ahead && limit == 1).then_some(1),
+            rows_max: (lookahead && limit == 1).then_some(1),
         };
         // In lookahead mode, the first row of a series does not count toward the limit.
-        let rows_wanted = match (merge.rows_max, limit) {
+        let rows_hint = match (merge.rows_max, limit) {
             (Some(rows), _) => rows,
             (None, 0) => usize::MAX,
             (None, limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
         };
         for found in found {
-            let Some(mut rows) = SeriesRows::open(reading, found, rows_wanted) else { continue };
-            if let Err(error) = reading.budget.take(SERIES_BYTES) {
-                merge.finish(reading.budget);
+            let Some(mut rows) = SeriesReader::open(context, found, rows_hint) else { continue };
+            if let Err(error) = context.budget.reserve(SERIES_BYTES) {
+                merge.finish(context.budget);
                 return Err(error);
             }
-            match rows.bound(reading).await? {
-                None => reading.budget.give_back(SERIES_BYTES),
+            match rows.bound(context).await? {
+                None => context.budget.release(SERIES_BYTES),
                 Some(bound) => {
-                    let place = if ahead { i64::MIN } else { bound };
-                    merge.heap.push(Reverse((place, merge.series.len() as u32)));
-                    merge.series.push(Merging { rows, chunk: None, at: 0, held: 0 });
+                    let sort_time = if lookahead { i64::MIN } else { bound };
+                    merge.heap.push(Reverse((sort_time, merge.series.len() as u32)));
+                    merge.series.push(MergeInput { rows, chunk: None, at: 0, reserved: 0 });
                 }
             }
         }
@@ -471,85 +481,92 @@ impl Merge {
     }
 
     /// Returns whether the merge is in lookahead mode. See [`super::request::ScanOutput::Rows`].
-    pub fn is_ahead(&self) -> bool {
-        self.ahead
+    pub fn is_lookahead(&self) -> bool {
+        self.lookahead
     }
 
     /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or `None` at the end.
     pub async fn next<D: Disk>(
         &mut self,
-        reading: &Reading<'_, D>,
+        context: &ReadContext<'_, D>,
         group: &ScanGroup,
     ) -> Result<Option<ScanChunk>> {
-        let chunk_rows = chunk_rows(reading.projection.outputs.len());
-        let wanted = if self.ahead { chunk_rows } else { (chunk_rows as u64).min(self.left) as usize };
-        let mut order: Vec<(u32, u32)> = Vec::with_capacity(wanted);
+        let chunk_rows = chunk_rows(context.projection.outputs.len());
+        let max_rows =
+            if self.lookahead { chunk_rows } else { (chunk_rows as u64).min(self.rows_left) as usize };
+        let mut order: Vec<(u32, u32)> = Vec::with_capacity(max_rows);
         let mut chunks: Vec<Rc<OutputRows>> = Vec::new();
         // Maps each series to the index of its current chunk in `chunks`.
-        let mut places: hashbrown::HashMap<u32, u32> = hashbrown::HashMap::new();
-        let mut keys = Keys::default();
-        let mut series = Vec::with_capacity(wanted);
-        while order.len() < wanted {
+        let mut chunk_indexes: hashbrown::HashMap<u32, u32> = hashbrown::HashMap::new();
+        let mut keys = ChunkKeys::default();
+        let mut series = Vec::with_capacity(max_rows);
+        while order.len() < max_rows {
             let Some(Reverse((bound, number))) = self.heap.pop() else { break };
-            if self.last.is_some_and(|last| bound > last) {
+            if self.cutoff.is_some_and(|last| bound > last) {
                 self.heap.clear();
                 break;
             }
-            let merging = &mut self.series[number as usize];
-            let Some(chunk) = merging.chunk.clone() else {
-                places.remove(&number);
-                if let Some(time) = self.load(reading, number).await? {
+            let input = &mut self.series[number as usize];
+            let Some(chunk) = input.chunk.clone() else {
+                chunk_indexes.remove(&number);
+                if let Some(time) = self.load(context, number).await? {
                     // The bound may have been too low, so requeue the series with the row's actual time.
-                    self.heap.push(Reverse((if self.ahead { bound } else { time }, number)));
+                    self.heap.push(Reverse((if self.lookahead { bound } else { time }, number)));
                 }
                 continue;
             };
-            debug_assert!(self.ahead || bound == directed(chunk.times[merging.at], reading.descending));
+            debug_assert!(
+                self.lookahead || bound == directed_time(chunk.times[input.at], context.descending)
+            );
             let next = self.heap.peek().map(|next| next.0);
-            let start = merging.at;
-            let wanted = wanted - order.len();
-            let end = end_of_run(&chunk.times, start, wanted, next, number, reading.descending, self.ahead);
-            let place = *places.entry(number).or_insert_with(|| {
+            let start = input.at;
+            let max_rows = max_rows - order.len();
+            let end =
+                end_of_run(&chunk.times, start, max_rows, next, number, context.descending, self.lookahead);
+            let chunk_index = *chunk_indexes.entry(number).or_insert_with(|| {
                 chunks.push(chunk.clone());
                 chunks.len() as u32 - 1
             });
-            let key = keys.position(number, &merging.rows.key);
-            order.extend((start..end).map(|row| (place, row as u32)));
+            let key = keys.position(number, &input.rows.key);
+            order.extend((start..end).map(|row| (chunk_index, row as u32)));
             series.resize(order.len(), key);
-            merging.at = end;
-            let row_before = directed(chunk.times[end - 1], reading.descending);
-            if self.ahead {
+            input.at = end;
+            let row_before = directed_time(chunk.times[end - 1], context.descending);
+            if self.lookahead {
                 // The first row of a series does not count toward the limit.
                 let counted = (end - start) as u64 - u64::from(bound == i64::MIN);
-                self.left = self.left.saturating_sub(counted);
-                if self.left == 0 && self.last.is_none() {
+                self.rows_left = self.rows_left.saturating_sub(counted);
+                if self.rows_left == 0 && self.cutoff.is_none() {
                     let run = end - start > 1;
-                    self.last =
-                        Some(if run { directed(chunk.times[end - 2], reading.descending) } else { bound });
+                    self.cutoff = Some(if run {
+                        directed_time(chunk.times[end - 2], context.descending)
+                    } else {
+                        bound
+                    });
                 }
                 if end == chunk.len() {
-                    merging.chunk = None;
+                    input.chunk = None;
                 }
                 self.heap.push(Reverse((row_before, number)));
             } else if end < chunk.len() {
-                self.heap.push(Reverse((directed(chunk.times[end], reading.descending), number)));
+                self.heap.push(Reverse((directed_time(chunk.times[end], context.descending), number)));
             } else {
-                merging.chunk = None;
+                input.chunk = None;
                 // The next bound is known without reading a block.
-                match merging.rows.bound(reading).await? {
+                match input.rows.bound(context).await? {
                     Some(bound) => self.heap.push(Reverse((bound, number))),
-                    None => self.end(reading, number),
+                    None => self.finish_series(context, number),
                 }
             }
         }
-        if !self.ahead {
-            self.left -= order.len() as u64;
+        if !self.lookahead {
+            self.rows_left -= order.len() as u64;
         }
         if order.is_empty() {
             return Ok(None);
         }
-        let rows = gathered(&chunks, &order);
-        reading.sources.pace.spent(ROW_UNITS * (rows.len() * (rows.columns.len() + 1)) as u64).await;
+        let rows = gather_rows(&chunks, &order);
+        context.sources.pace.consume(VALUE_NS * (rows.len() * (rows.columns.len() + 1)) as u64).await;
         Ok(Some(ScanChunk::Rows {
             group: group.clone(),
             times: rows.times,
@@ -561,43 +578,43 @@ impl Merge {
 
     /// Buffers the next rows of a series. Returns the directed time of the first row, or `None` if the series
     /// is exhausted.
-    async fn load<D: Disk>(&mut self, reading: &Reading<'_, D>, number: u32) -> Result<Option<i64>> {
-        let rows_max = self.rows_max(reading);
-        let merging = &mut self.series[number as usize];
-        let Some(rows) = merging.rows.next(reading, rows_max).await? else {
-            self.end(reading, number);
+    async fn load<D: Disk>(&mut self, context: &ReadContext<'_, D>, number: u32) -> Result<Option<i64>> {
+        let rows_max = self.rows_max(context);
+        let input = &mut self.series[number as usize];
+        let Some(rows) = input.rows.next(context, rows_max).await? else {
+            self.finish_series(context, number);
             return Ok(None);
         };
-        let rest = merging.rows.rest.as_ref().map_or(0, Rows::bytes) as u64;
-        reading.budget.change(&mut merging.held, rows.bytes() + rest)?;
-        let time = directed(rows.times[0], reading.descending);
-        merging.chunk = Some(Rc::new(rows));
-        merging.at = 0;
+        let rest = input.rows.rest.as_ref().map_or(0, Rows::bytes) as u64;
+        context.budget.resize(&mut input.reserved, rows.bytes() + rest)?;
+        let time = directed_time(rows.times[0], context.descending);
+        input.chunk = Some(Rc::new(rows));
+        input.at = 0;
         Ok(Some(time))
     }
 
     /// Returns how many rows to buffer per series so that all buffers fit in half of the free budget.
-    fn rows_max<D: Disk>(&mut self, reading: &Reading<'_, D>) -> usize {
+    fn rows_max<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> usize {
         let series = self.series.len().max(1) as u64;
-        let row_bytes = 8 + 9 * reading.projection.outputs.len() as u64;
+        let row_bytes = 8 + 9 * context.projection.outputs.len() as u64;
         *self.rows_max.get_or_insert_with(|| {
-            let rows = reading.budget.free() / 2 / series / row_bytes;
+            let rows = context.budget.free() / 2 / series / row_bytes;
             // There is enough memory for whole blocks, so never truncate them.
-            if rows >= CHUNK_ROWS as u64 { usize::MAX } else { rows.max(KEPT_ROWS_MIN) as usize }
+            if rows >= CHUNK_ROWS as u64 { usize::MAX } else { rows.max(BUFFERED_ROWS_MIN) as usize }
         })
     }
 
-    fn end<D: Disk>(&mut self, reading: &Reading<'_, D>, number: u32) {
-        let merging = &mut self.series[number as usize];
-        reading.budget.give_back(merging.held);
-        merging.held = 0;
-        merging.chunk = None;
+    fn finish_series<D: Disk>(&mut self, context: &ReadContext<'_, D>, number: u32) {
+        let input = &mut self.series[number as usize];
+        context.budget.release(input.reserved);
+        input.reserved = 0;
+        input.chunk = None;
     }
 
     /// Releases the merge's remaining memory reservation.
     pub fn finish(self, budget: &Budget) {
-        let held: u64 = self.series.iter().map(|merging| merging.held + SERIES_BYTES).sum();
-        budget.give_back(held);
+        let reserved: u64 = self.series.iter().map(|input| input.reserved + SERIES_BYTES).sum();
+        budget.release(reserved);
     }
 }
 
@@ -610,14 +627,15 @@ fn end_of_run(
     next: Option<(i64, u32)>,
     number: u32,
     descending: bool,
-    ahead: bool,
+    lookahead: bool,
 ) -> usize {
     let limit = times.len().min(start + rows_max);
     let Some((time, other)) = next else { return limit };
     // In lookahead mode, a row sorts by the timestamp of the previous row.
-    let place = |row: usize| times[if ahead && row > start { row - 1 } else { row }];
-    let comes_first =
-        |row: usize| (ahead && row == start) || (directed(place(row), descending), number) < (time, other);
+    let sort_time = |row: usize| times[if lookahead && row > start { row - 1 } else { row }];
+    let comes_first = |row: usize| {
+        (lookahead && row == start) || (directed_time(sort_time(row), descending), number) < (time, other)
+    };
     if comes_first(limit - 1) {
         return limit;
     }

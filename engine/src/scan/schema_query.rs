@@ -9,78 +9,80 @@ use std::collections::BTreeSet;
 
 use super::budget::Budget;
 use super::request::{
-    CatalogKind, CatalogReply, CatalogRequest, Expr, MeasurementSchema, ScanCost, SeriesOrder,
+    Expr, MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
-use super::source::{FoundSeries, Reads, ShardSources, Sources};
-use super::top_series::FirstSeries;
+use super::source::{AccessPattern, FoundSeries, ShardSources, Sources};
+use super::top_series::TopSeries;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::model::{FieldType, TagFilter, TimeRange, series_key};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
-use crate::task::sort::{let_go, sorted};
-use crate::task::yield_budget::Pace;
+use crate::task::sort::{drop_gradually, sorted};
+use crate::task::yield_budget::YieldBudget;
 
 /// Memory overhead of one result item, in addition to its strings.
 const ITEM_BYTES: u64 = 64;
 
 /// Approximate cost in nanoseconds of adding a name to a set, and of opening a measurement.
 const NAME_NS: u64 = 200;
-const OPENED_NS: u64 = 2_000;
+const OPEN_NS: u64 = 2_000;
 
 /// Executes a schema query over these shards. `reservation` is the query's share of the core's query pool.
-pub async fn catalog<D: Disk>(
+pub async fn query_schema<D: Disk>(
     views: Vec<ShardView<D>>,
-    request: &CatalogRequest,
+    request: &SchemaQuery,
     reservation: Option<Reservation>,
-) -> Result<CatalogReply> {
-    catalog_over(ShardSources::open_all(views, request.time).await?, request, reservation).await
+) -> Result<SchemaQueryReply> {
+    query_schema_from_sources(ShardSources::open_all(views, request.time).await?, request, reservation).await
 }
 
 /// Executes a schema query over sources that are already open. See [`query_schema`].
-pub async fn catalog_over<D: Disk>(
+pub async fn query_schema_from_sources<D: Disk>(
     shards: Vec<ShardSources<D>>,
-    request: &CatalogRequest,
+    request: &SchemaQuery,
     reservation: Option<Reservation>,
-) -> Result<CatalogReply> {
-    let (budget, pace) = (Budget::new(request.budget_bytes, reservation), Pace::new());
+) -> Result<SchemaQueryReply> {
+    let (budget, pace) = (Budget::new(request.budget_bytes, reservation), YieldBudget::new());
     let mut measurements: BTreeSet<Vec<u8>> = match &request.measurements {
         Some(names) => names.iter().cloned().collect(),
-        None => measurements_of(&shards, request.time, &pace).await?,
+        None => measurement_names(&shards, request.time, &pace).await?,
     };
     // Apply a filter on the measurement name alone here. This avoids opening other measurements and visiting
     // every series.
-    let by_name;
+    let unfiltered;
     let mut request = request;
     if let Some(filter) = &request.series
         && let matcher = TagMatcher::new(filter)?
         && matcher.matches_value(MEASUREMENT, b"").is_some()
     {
         measurements.retain(|name| matcher.matches_value(MEASUREMENT, name) == Some(true));
-        by_name = CatalogRequest { series: None, ..request.clone() };
-        request = &by_name;
+        unfiltered = SchemaQuery { series: None, ..request.clone() };
+        request = &unfiltered;
     }
-    let asking = Asking { shards, request, budget, pace };
-    Ok(match &request.what {
-        CatalogKind::Measurements => CatalogReply::Measurements(asking.measurements(&measurements).await?),
-        CatalogKind::Schema => CatalogReply::Schema(asking.schemas(&measurements).await?),
-        CatalogKind::Series => CatalogReply::Series(asking.series(&measurements).await?),
-        CatalogKind::FirstSeries { order, rows } => {
-            CatalogReply::Series(asking.first_series(&measurements, order, rows.as_ref()).await?)
+    let executor = SchemaQueryExecutor { shards, request, budget, pace };
+    Ok(match &request.kind {
+        SchemaQueryKind::Measurements => {
+            SchemaQueryReply::Measurements(executor.measurements(&measurements).await?)
         }
-        CatalogKind::TagValues { keys } => {
-            CatalogReply::TagValues(asking.tag_values(&measurements, keys).await?)
+        SchemaQueryKind::Schema => SchemaQueryReply::Schema(executor.schemas(&measurements).await?),
+        SchemaQueryKind::Series => SchemaQueryReply::Series(executor.series(&measurements).await?),
+        SchemaQueryKind::TopSeries { order, rows } => {
+            SchemaQueryReply::Series(executor.top_series(&measurements, order, rows.as_ref()).await?)
         }
-        CatalogKind::Cost => CatalogReply::Cost(asking.cost(&measurements).await?),
+        SchemaQueryKind::TagValues { keys } => {
+            SchemaQueryReply::TagValues(executor.tag_values(&measurements, keys).await?)
+        }
+        SchemaQueryKind::Cost => SchemaQueryReply::Cost(executor.cost(&measurements).await?),
     })
 }
 
 /// Returns the names of all measurements in the files and caches that overlap `time`.
-async fn measurements_of<D: Disk>(
+async fn measurement_names<D: Disk>(
     shards: &[ShardSources<D>],
     time: TimeRange,
-    pace: &Pace,
+    pace: &YieldBudget,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let mut names = BTreeSet::new();
     for shard in shards {
@@ -89,29 +91,29 @@ async fn measurements_of<D: Disk>(
                 let schema = file.reader.schema().await?;
                 for name in schema.measurement_names() {
                     names.insert(name.to_vec());
-                    pace.spent(NAME_NS).await;
+                    pace.consume(NAME_NS).await;
                 }
             }
         }
         if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
             for name in shard.cache.measurements() {
                 names.insert(name);
-                pace.spent(NAME_NS).await;
+                pace.consume(NAME_NS).await;
             }
         }
     }
     Ok(names)
 }
 
-struct Asking<'a, D: Disk> {
+struct SchemaQueryExecutor<'a, D: Disk> {
     shards: Vec<ShardSources<D>>,
-    request: &'a CatalogRequest,
+    request: &'a SchemaQuery,
     budget: Budget,
     /// The yield budget across measurements. Each measurement's sources have their own.
-    pace: Pace,
+    pace: YieldBudget,
 }
 
-impl<D: Disk> Asking<'_, D> {
+impl<D: Disk> SchemaQueryExecutor<'_, D> {
     fn limit(&self) -> usize {
         if self.request.limit == 0 { usize::MAX } else { self.request.limit.try_into().unwrap_or(usize::MAX) }
     }
@@ -122,7 +124,7 @@ impl<D: Disk> Asking<'_, D> {
 
     async fn open(&self, measurement: &[u8]) -> Result<Sources<D>> {
         // The time spent on the previous measurement is unknown here, so always check whether to yield.
-        self.pace.spent_at_least(OPENED_NS).await;
+        self.pace.consume_at_least(OPEN_NS).await;
         Sources::open(self.shards.clone(), measurement, self.request.time).await
     }
 
@@ -133,7 +135,7 @@ impl<D: Disk> Asking<'_, D> {
         sources: &Sources<D>,
         mut each: impl FnMut(FoundSeries) -> Result<bool>,
     ) -> Result<()> {
-        let mut stream = sources.series(self.filter(), Reads::Oldest).await?;
+        let mut stream = sources.series(self.filter(), AccessPattern::Oldest).await?;
         while let Some(found) = stream.next(sources).await? {
             if sources.is_alive(&found).await? && !each(found)? {
                 break;
@@ -160,7 +162,7 @@ impl<D: Disk> Asking<'_, D> {
                 break;
             }
             if self.exists(&self.open(name).await?).await? {
-                self.budget.take(ITEM_BYTES + name.len() as u64)?;
+                self.budget.reserve(ITEM_BYTES + name.len() as u64)?;
                 found.push(name.clone());
             }
         }
@@ -188,9 +190,9 @@ impl<D: Disk> Asking<'_, D> {
                         let known = if file.masks.is_some() { &mut masked } else { &mut fields };
                         for (_, field, field_type) in schema.fields_of(name) {
                             known.insert((field.to_vec(), field_type));
-                            self.pace.spent(NAME_NS).await;
+                            self.pace.consume(NAME_NS).await;
                         }
-                        if !self.must_walk(&sources) {
+                        if !self.needs_series_scan(&sources) {
                             tag_keys.extend(schema.tag_keys_of(name).into_iter().map(<[u8]>::to_vec));
                         }
                     }
@@ -200,9 +202,9 @@ impl<D: Disk> Asking<'_, D> {
                 }
             }
             if !masked.is_subset(&fields) {
-                let mut stream = sources.series(None, Reads::Everything).await?;
+                let mut stream = sources.series(None, AccessPattern::Everything).await?;
                 while let Some(found) = stream.next(&sources).await? {
-                    sources.fields_left(&found, &mut fields).await?;
+                    sources.add_remaining_fields(&found, &mut fields).await?;
                     if masked.is_subset(&fields) {
                         break;
                     }
@@ -215,7 +217,7 @@ impl<D: Disk> Asking<'_, D> {
                     }
                 }
             };
-            if self.must_walk(&sources) {
+            if self.needs_series_scan(&sources) {
                 self.each_series(&sources, |found| {
                     add_keys(&found.key, &mut tag_keys);
                     Ok(true)
@@ -224,9 +226,9 @@ impl<D: Disk> Asking<'_, D> {
             } else {
                 sources.each_cached_key(|key| add_keys(key, &mut tag_keys)).await;
             }
-            let text: usize = fields.iter().map(|field| field.0.len()).sum::<usize>()
+            let name_bytes: usize = fields.iter().map(|field| field.0.len()).sum::<usize>()
                 + tag_keys.iter().map(Vec::len).sum::<usize>();
-            self.budget.take(text as u64 + ITEM_BYTES * (fields.len() + tag_keys.len()) as u64)?;
+            self.budget.reserve(name_bytes as u64 + ITEM_BYTES * (fields.len() + tag_keys.len()) as u64)?;
             schemas.push(MeasurementSchema {
                 measurement: name.clone(),
                 fields: fields.into_iter().collect(),
@@ -237,7 +239,7 @@ impl<D: Disk> Asking<'_, D> {
     }
 
     /// Returns whether a filter or tombstones make it necessary to visit every series.
-    fn must_walk(&self, sources: &Sources<D>) -> bool {
+    fn needs_series_scan(&self, sources: &Sources<D>) -> bool {
         self.filter().is_some() || sources.has_masks()
     }
 
@@ -247,7 +249,7 @@ impl<D: Disk> Asking<'_, D> {
             let sources = self.open(name).await?;
             let before = keys.len();
             self.each_series(&sources, |found| {
-                self.budget.take(ITEM_BYTES + found.key.len() as u64)?;
+                self.budget.reserve(ITEM_BYTES + found.key.len() as u64)?;
                 keys.push(found.key);
                 Ok(keys.len() - before < self.limit())
             })
@@ -256,27 +258,27 @@ impl<D: Disk> Asking<'_, D> {
         // Keys of two measurements may interleave: `m`, `m!,a=1`, `m,a=1`.
         let mut keys = sorted(keys, &self.pace).await;
         if keys.len() > self.limit() {
-            let_go(keys.split_off(self.limit()), &self.pace).await;
+            drop_gradually(keys.split_off(self.limit()), &self.pace).await;
         }
         Ok(keys)
     }
 
-    async fn first_series(
+    async fn top_series(
         &self,
         names: &BTreeSet<Vec<u8>>,
         order: &SeriesOrder,
         rows: Option<&Expr>,
     ) -> Result<Vec<Vec<u8>>> {
-        let mut first = FirstSeries::new(order, rows, self.limit(), &self.budget)?;
+        let mut top = TopSeries::new(order, rows, self.limit(), &self.budget)?;
         for name in names {
             // In this order, the series of all remaining measurements sort later.
-            if *order == SeriesOrder::Tags && first.is_full() {
+            if *order == SeriesOrder::Tags && top.is_full() {
                 break;
             }
             let sources = self.open(name).await?;
-            self.each_series(&sources, |found| first.offer(found.key).map(|()| true)).await?;
+            self.each_series(&sources, |found| top.offer(found.key).map(|()| true)).await?;
         }
-        Ok(first.into_keys())
+        Ok(top.into_keys())
     }
 
     async fn tag_values(
@@ -289,8 +291,8 @@ impl<D: Disk> Asking<'_, D> {
         for name in names {
             let sources = self.open(name).await?;
             let mut values =
-                FirstValues { pairs: BTreeSet::new(), count_max: self.limit(), budget: &self.budget };
-            let add = |key: &[u8], values: &mut FirstValues<'_>| -> Result<()> {
+                TopTagValues { pairs: BTreeSet::new(), count_max: self.limit(), budget: &self.budget };
+            let add = |key: &[u8], values: &mut TopTagValues<'_>| -> Result<()> {
                 for (tag, value) in series_key::tags(key) {
                     if keys.iter().any(|wanted| wanted.as_slice() == tag.as_ref()) {
                         values.offer(tag, value)?;
@@ -298,7 +300,7 @@ impl<D: Disk> Asking<'_, D> {
                 }
                 Ok(())
             };
-            if self.must_walk(&sources) {
+            if self.needs_series_scan(&sources) {
                 self.each_series(&sources, |series| {
                     add(&series.key, &mut values)?;
                     Ok(true)
@@ -323,7 +325,7 @@ impl<D: Disk> Asking<'_, D> {
             found.reserve(values.pairs.len());
             for (key, value) in values.pairs {
                 found.push((name.clone(), key, value));
-                self.pace.spent(NAME_NS).await;
+                self.pace.consume(NAME_NS).await;
             }
         }
         Ok(found)
@@ -334,7 +336,7 @@ impl<D: Disk> Asking<'_, D> {
         for name in names {
             let sources = self.open(name).await?;
             cost.files = cost.files.max(sources.file_count());
-            let mut stream = sources.series(self.filter(), Reads::Everything).await?;
+            let mut stream = sources.series(self.filter(), AccessPattern::Everything).await?;
             while let Some(found) = stream.next(&sources).await? {
                 cost.series += 1;
                 cost.cached_values += sources.cached_rows(&found);
@@ -349,25 +351,25 @@ impl<D: Disk> Asking<'_, D> {
 }
 
 /// Collects the `count_max` smallest (tag key, value) pairs of a measurement.
-struct FirstValues<'a> {
+struct TopTagValues<'a> {
     pairs: BTreeSet<(Vec<u8>, Vec<u8>)>,
     count_max: usize,
     budget: &'a Budget,
 }
 
-impl FirstValues<'_> {
+impl TopTagValues<'_> {
     fn offer(&mut self, key: Cow<'_, [u8]>, value: Cow<'_, [u8]>) -> Result<()> {
         let bytes = |(key, value): &(Vec<u8>, Vec<u8>)| ITEM_BYTES + (key.len() + value.len()) as u64;
         let pair = (key.into_owned(), value.into_owned());
-        let taken = bytes(&pair);
+        let pair_bytes = bytes(&pair);
         if !self.pairs.insert(pair) {
             return Ok(());
         }
         if self.pairs.len() > self.count_max
             && let Some(last) = self.pairs.pop_last()
         {
-            self.budget.give_back(bytes(&last));
+            self.budget.release(bytes(&last));
         }
-        self.budget.take(taken)
+        self.budget.reserve(pair_bytes)
     }
 }

@@ -9,15 +9,15 @@ use std::pin::Pin;
 
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::tag_filter::{TagMatcher, Work, about_measurement};
+use crate::index::tag_filter::{MatchCost, TagMatcher, match_measurement_name};
 use crate::model::TagFilter;
 use crate::postings::{Positions, intersect, subtract, union};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::TsmReader;
 
 /// If more than `1 / DENSE_DIVISOR` of the series match, the filter is applied to each key instead, because
 /// scanning all keys is cheaper than looking up most of them.
-const DENSE: usize = 8;
+const DENSE_DIVISOR: usize = 8;
 
 /// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter or
 /// many series match; the caller must then scan and test every key.
@@ -25,30 +25,30 @@ pub async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
     measurement: &[u8],
     filter: Option<&TagFilter>,
-    pace: &Pace,
+    pace: &YieldBudget,
 ) -> Result<Option<Positions>> {
     let Some(filter) = filter else { return Ok(None) };
-    let choice = Choice { reader, measurement, all: OnceCell::new(), pace };
-    let chosen = choice.passing(filter).await?;
-    let is_sparse = chosen.len() < 64 || chosen.len() <= choice.all().await?.len() / DENSE;
-    Ok(is_sparse.then_some(chosen))
+    let evaluator = PostingsEvaluator { reader, measurement, all: OnceCell::new(), pace };
+    let matching = evaluator.evaluate(filter).await?;
+    let is_sparse = matching.len() < 64 || matching.len() <= evaluator.all().await?.len() / DENSE_DIVISOR;
+    Ok(is_sparse.then_some(matching))
 }
 
 /// Approximate cost in nanoseconds of compiling a regular expression.
-const COMPILED_NS: u64 = 20_000;
+const COMPILE_NS: u64 = 20_000;
 
 /// Number of positions that an `OR` accumulates before it sorts and deduplicates them.
 const UNSORTED_MAX: usize = 16 << 10;
 
-struct Choice<'a, D: Disk> {
+struct PostingsEvaluator<'a, D: Disk> {
     reader: &'a TsmReader<D>,
     measurement: &'a [u8],
     /// All series of the measurement. Loaded lazily, because a lookup by tag value does not need them.
     all: OnceCell<Positions>,
-    pace: &'a Pace,
+    pace: &'a YieldBudget,
 }
 
-impl<D: Disk> Choice<'_, D> {
+impl<D: Disk> PostingsEvaluator<'_, D> {
     async fn all(&self) -> Result<&[u32]> {
         if self.all.get().is_none() {
             // Evaluation is sequential, so the cell cannot be set during this await.
@@ -59,10 +59,13 @@ impl<D: Disk> Choice<'_, D> {
     }
 
     /// Returns the positions that match `filter`. The future is boxed because the function is recursive.
-    fn passing<'f>(&'f self, filter: &'f TagFilter) -> Pin<Box<dyn Future<Output = Result<Positions>> + 'f>> {
+    fn evaluate<'f>(
+        &'f self,
+        filter: &'f TagFilter,
+    ) -> Pin<Box<dyn Future<Output = Result<Positions>> + 'f>> {
         Box::pin(async move {
-            if let Some(holds) = about_measurement(filter, self.measurement)? {
-                return Ok(if holds { self.all().await?.to_vec() } else { Vec::new() });
+            if let Some(is_match) = match_measurement_name(filter, self.measurement)? {
+                return Ok(if is_match { self.all().await?.to_vec() } else { Vec::new() });
             }
             Ok(match filter {
                 TagFilter::Constant(true) => self.all().await?.to_vec(),
@@ -81,40 +84,40 @@ impl<D: Disk> Choice<'_, D> {
                     // loop early.
                     let mut parts: Vec<&TagFilter> = parts.iter().collect();
                     parts.sort_by_key(|part| !matches!(part, TagFilter::Equal { .. }));
-                    let mut passing: Option<Positions> = None;
+                    let mut result: Option<Positions> = None;
                     for part in parts {
-                        if passing.as_ref().is_some_and(Vec::is_empty) {
+                        if result.as_ref().is_some_and(Vec::is_empty) {
                             break;
                         }
-                        let these = self.passing(part).await?;
-                        passing = Some(match passing {
-                            None => these,
-                            Some(before) => intersect(&before, &these),
+                        let positions = self.evaluate(part).await?;
+                        result = Some(match result {
+                            None => positions,
+                            Some(before) => intersect(&before, &positions),
                         });
                     }
-                    match passing {
-                        Some(passing) => passing,
+                    match result {
+                        Some(result) => result,
                         None => self.all().await?.to_vec(),
                     }
                 }
                 TagFilter::Or(parts) => {
-                    let mut passing = Vec::new();
+                    let mut result = Vec::new();
                     // Deduplicate periodically, so that overlapping operands do not accumulate. Sorting after
                     // each of thousands of operands would be too slow.
                     let mut sort_at = UNSORTED_MAX;
                     for part in parts {
-                        let these = self.passing(part).await?;
-                        self.pace.spent(1_000 + 10 * these.len() as u64).await;
-                        passing.extend(these);
-                        if passing.len() >= sort_at {
-                            passing.sort_unstable();
-                            passing.dedup();
-                            sort_at = UNSORTED_MAX + 2 * passing.len();
+                        let positions = self.evaluate(part).await?;
+                        self.pace.consume(1_000 + 10 * positions.len() as u64).await;
+                        result.extend(positions);
+                        if result.len() >= sort_at {
+                            result.sort_unstable();
+                            result.dedup();
+                            sort_at = UNSORTED_MAX + 2 * result.len();
                         }
                     }
-                    passing.sort_unstable();
-                    passing.dedup();
-                    passing
+                    result.sort_unstable();
+                    result.dedup();
+                    result
                 }
             })
         })
@@ -129,17 +132,17 @@ impl<D: Disk> Choice<'_, D> {
 
     /// Returns the series that do not have the tag.
     async fn without_tag(&self, name: &[u8]) -> Result<Positions> {
-        let with = self.values_where(name, Work::default(), |_| true).await?;
+        let with = self.values_where(name, MatchCost::default(), |_| true).await?;
         Ok(subtract(self.all().await?, &with))
     }
 
     async fn matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
         let matcher = TagMatcher::new(filter)?;
         // Charge for compiling the pattern here, because the tag may have no values to charge for.
-        matcher.work().spent(self.pace, COMPILED_NS).await;
-        let holds = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
-        let matching = self.values_where(name, matcher.work(), holds).await?;
-        if !holds(b"") {
+        matcher.cost().charge(self.pace, COMPILE_NS).await;
+        let is_match = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
+        let matching = self.values_where(name, matcher.cost(), is_match).await?;
+        if !is_match(b"") {
             return Ok(matching);
         }
         Ok(union(&matching, &self.without_tag(name).await?))
@@ -149,17 +152,17 @@ impl<D: Disk> Choice<'_, D> {
     async fn values_where(
         &self,
         name: &[u8],
-        work: Work,
-        passes: impl Fn(&[u8]) -> bool,
+        cost: MatchCost,
+        predicate: impl Fn(&[u8]) -> bool,
     ) -> Result<Positions> {
         let mut positions = Vec::new();
         let mut values = self.reader.tag_values(self.measurement, name).await?;
         while let Some(value) = values.next().await? {
             let before = positions.len();
-            if passes(value) {
+            if predicate(value) {
                 values.positions(&mut positions)?;
             }
-            work.spent(self.pace, 100 + 10 * (positions.len() - before) as u64).await;
+            cost.charge(self.pace, 100 + 10 * (positions.len() - before) as u64).await;
         }
         // A series has one value per tag, so there are no duplicates to remove.
         positions.sort_unstable();

@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, VecDeque};
 use super::budget::Budget;
 use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
-use super::source::{FoundSeries, Reads, SeriesStream, Sources};
+use super::source::{AccessPattern, FoundSeries, SeriesStream, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{TagFilter, TagNames};
 
 /// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
-const BUDGET_SHARE: u64 = 2;
+const BUDGET_DIVISOR: u64 = 2;
 
 /// The block indexes of the listed series may use `1 / BLOCKS_DIVISOR` of the free budget. Index pages are 16
 /// KiB each.
-const BLOCKS_SHARE: u64 = 8;
+const BLOCKS_DIVISOR: u64 = 8;
 
 /// Iterates over the tag sets of one scan. See the module documentation.
 pub enum TagSets<D: Disk> {
@@ -28,7 +28,7 @@ pub enum TagSets<D: Disk> {
     /// A single tag set, whose series are streamed.
     One(Option<SeriesStream<D>>),
     Many {
-        listed: BTreeMap<Vec<Vec<u8>>, Listed>,
+        listed: BTreeMap<Vec<Vec<u8>>, SeriesList>,
         /// The last tag set in `listed`, if more tag sets follow it.
         more_after: Option<Vec<Vec<u8>>>,
     },
@@ -36,7 +36,7 @@ pub enum TagSets<D: Disk> {
 
 /// The series of a tag set.
 #[derive(Default)]
-pub struct Listed {
+pub struct SeriesList {
     /// `None` if there are too many series to hold in memory.
     series: Option<Vec<FoundSeries>>,
     /// Bytes reserved from the budget.
@@ -48,7 +48,7 @@ pub enum Members<D: Disk> {
     /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
     Stream {
         stream: SeriesStream<D>,
-        counts: bool,
+        counts_toward_limit: bool,
     },
     List(VecDeque<FoundSeries>),
 }
@@ -68,22 +68,23 @@ impl<D: Disk> TagSets<D> {
                 Self::Unresolved => *self = Self::resolve(sources, request, budget, None).await?,
                 Self::One(stream) => {
                     let group = ScanGroup { values: Vec::new() };
-                    let stream = stream.take().map(|stream| Members::Stream { stream, counts: true });
+                    let stream =
+                        stream.take().map(|stream| Members::Stream { stream, counts_toward_limit: true });
                     return Ok(stream.map(|members| (group, members, 0)));
                 }
                 Self::Many { listed, more_after } => match (
                     if request.descending { listed.pop_last() } else { listed.pop_first() },
                     more_after.take(),
                 ) {
-                    (Some((values, Listed { series, bytes })), more) => {
+                    (Some((values, SeriesList { series, bytes })), more) => {
                         *more_after = more;
                         let group = ScanGroup { values };
                         let members = match series {
                             Some(list) => Members::List(list.into()),
                             None => {
-                                let filter = filter_of(request, &group);
-                                let stream = sources.series(filter.as_ref(), reads(request)).await?;
-                                Members::Stream { stream, counts: false }
+                                let filter = tag_set_filter(request, &group);
+                                let stream = sources.series(filter.as_ref(), access_pattern(request)).await?;
+                                Members::Stream { stream, counts_toward_limit: false }
                             }
                         };
                         return Ok(Some((group, members, bytes)));
@@ -107,53 +108,53 @@ impl<D: Disk> TagSets<D> {
         if request.time.is_empty() {
             return Ok(Self::One(None));
         }
-        let mut stream = sources.series(request.series.as_ref(), reads(request)).await?;
+        let mut stream = sources.series(request.series.as_ref(), access_pattern(request)).await?;
         if request.dimensions.is_empty() {
             return Ok(Self::One(Some(stream)));
         }
-        let bytes_max = budget.free() / BUDGET_SHARE;
-        let mut lists = Lists { descending: request.descending, ..Lists::default() };
-        let mut keeping = BlockKeeping::new(budget);
+        let bytes_max = budget.free() / BUDGET_DIVISOR;
+        let mut collector = TagSetCollector { descending: request.descending, ..TagSetCollector::default() };
+        let mut retention = BlockIndexRetention::new(budget);
         let dimensions = TagNames::new(request.dimensions.iter().map(Vec::as_slice));
         let mut series_found = 0;
         while let Some(mut found) = stream.next(sources).await? {
             series_found += 1;
-            check_series(series_found, request.series_max)?;
-            keeping.pass(&mut found);
-            sources.pace.spent(500).await;
+            check_series_limit(series_found, request.series_max)?;
+            retention.retain_or_drop(&mut found);
+            sources.pace.consume(500).await;
             let values = dimensions.values(&found.key);
-            if after.as_ref().is_none_or(|after| lists.comes_after(&values, after)) {
-                lists.add(values, found, bytes_max, budget)?;
+            if after.as_ref().is_none_or(|after| collector.comes_after(&values, after)) {
+                collector.add(values, found, bytes_max, budget)?;
             }
         }
-        let more_after = if lists.is_cut { lists.last().cloned() } else { None };
-        Ok(Self::Many { listed: lists.sets, more_after })
+        let more_after = if collector.is_truncated { collector.last().cloned() } else { None };
+        Ok(Self::Many { listed: collector.sets, more_after })
     }
 }
 
 /// Limits the memory used for the block indexes of listed series. Indexes that do not fit are looked up again
 /// later.
-pub struct BlockKeeping {
-    left: u64,
+pub struct BlockIndexRetention {
+    bytes_left: u64,
 }
 
-impl BlockKeeping {
+impl BlockIndexRetention {
     pub fn new(budget: &Budget) -> Self {
-        Self { left: budget.free() / BLOCKS_SHARE }
+        Self { bytes_left: budget.free() / BLOCKS_DIVISOR }
     }
 
     /// Accounts for the block indexes of a series, or drops them if they do not fit.
-    pub fn pass(&mut self, found: &mut FoundSeries) {
-        match self.left.checked_sub(found.blocks_bytes() as u64) {
-            Some(left) => self.left = left,
-            None => found.forget_blocks(),
+    pub fn retain_or_drop(&mut self, found: &mut FoundSeries) {
+        match self.bytes_left.checked_sub(found.blocks_bytes() as u64) {
+            Some(left) => self.bytes_left = left,
+            None => found.drop_blocks(),
         }
     }
 }
 
 /// Predicts which blocks of each series the scan will read.
-fn reads(request: &ScanRequest) -> Reads {
-    let towards = |newest| if newest { Reads::Newest } else { Reads::Oldest };
+fn access_pattern(request: &ScanRequest) -> AccessPattern {
+    let towards = |newest| if newest { AccessPattern::Newest } else { AccessPattern::Oldest };
     match &request.output {
         // A row filter can skip any number of blocks, so the limit helps only without one.
         ScanOutput::Rows { limit: 1..=TOP_ROWS_MAX, .. } if request.rows.is_none() => {
@@ -162,44 +163,44 @@ fn reads(request: &ScanRequest) -> Reads {
         ScanOutput::Partials { window: None, calls } => {
             let all = |kind| calls.iter().all(|call| call.kind == kind);
             match (all(PartialKind::First), all(PartialKind::Last)) {
-                (false, false) => Reads::Everything,
+                (false, false) => AccessPattern::Everything,
                 (_, newest) => towards(newest),
             }
         }
-        _ => Reads::Everything,
+        _ => AccessPattern::Everything,
     }
 }
 
 /// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
-pub fn check_series(found: u64, max: u64) -> Result<()> {
+pub fn check_series_limit(found: u64, max: u64) -> Result<()> {
     if max > 0 && found > max {
-        return Err(Error::Limit { name: "max-select-series".into(), wanted: found, max });
+        return Err(Error::Limit { name: "max-select-series".into(), requested: found, max });
     }
     Ok(())
 }
 
 /// Returns a filter that selects the series of one tag set.
-pub fn filter_of(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
+pub fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
     if request.dimensions.is_empty() {
         return request.series.clone();
     }
-    let is =
+    let tag_equals =
         |(name, value): (&Vec<u8>, &Vec<u8>)| TagFilter::Equal { name: name.clone(), value: value.clone() };
-    let tags = request.dimensions.iter().zip(&group.values).map(is);
+    let tags = request.dimensions.iter().zip(&group.values).map(tag_equals);
     Some(TagFilter::And(request.series.iter().cloned().chain(tags).collect()))
 }
 
 /// Collects series by tag set, within a memory limit.
 #[derive(Default)]
-struct Lists {
-    sets: BTreeMap<Vec<Vec<u8>>, Listed>,
+struct TagSetCollector {
+    sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
     descending: bool,
     bytes: u64,
     /// True if tag sets after the last one were evicted.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Lists {
+impl TagSetCollector {
     /// Returns whether `values` follows `other` in scan order.
     fn comes_after(&self, values: &Vec<Vec<u8>>, other: &Vec<Vec<u8>>) -> bool {
         if self.descending { values < other } else { values > other }
@@ -216,32 +217,32 @@ impl Lists {
         bytes_max: u64,
         budget: &Budget,
     ) -> Result<()> {
-        if self.is_cut && self.last().is_some_and(|last| self.comes_after(&values, last)) {
+        if self.is_truncated && self.last().is_some_and(|last| self.comes_after(&values, last)) {
             return Ok(());
         }
-        let text: u64 = values.iter().map(|value| value.len() as u64 + 24).sum();
+        let key_bytes: u64 = values.iter().map(|value| value.len() as u64 + 24).sum();
         let is_new = !self.sets.contains_key(&values);
-        let wanted = if is_new { text } else { 0 } + found.bytes() as u64;
+        let required = if is_new { key_bytes } else { 0 } + found.bytes() as u64;
         if is_new {
-            self.sets.insert(values.clone(), Listed { series: Some(Vec::new()), bytes: 0 });
+            self.sets.insert(values.clone(), SeriesList { series: Some(Vec::new()), bytes: 0 });
         }
-        while self.bytes + wanted > bytes_max && self.let_go(budget) {}
+        while self.bytes + required > bytes_max && self.evict(budget) {}
         // This tag set may itself have been evicted.
         let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
         if let Some(list) = &mut set.series {
-            budget.take(wanted)?;
+            budget.reserve(required)?;
             list.push(found);
-            set.bytes += wanted;
-            self.bytes += wanted;
+            set.bytes += required;
+            self.bytes += required;
         }
         Ok(())
     }
 
     /// Evicts the last tag set or, if there is only one, its series list. Returns false if there is nothing
     /// to evict.
-    fn let_go(&mut self, budget: &Budget) -> bool {
+    fn evict(&mut self, budget: &Budget) -> bool {
         let freed = if self.sets.len() > 1 {
-            self.is_cut = true;
+            self.is_truncated = true;
             let last = if self.descending { self.sets.pop_first() } else { self.sets.pop_last() };
             last.map(|(_, set)| set.bytes)
         } else {
@@ -252,7 +253,7 @@ impl Lists {
             })
         };
         let bytes = freed.unwrap_or(0);
-        budget.give_back(bytes);
+        budget.release(bytes);
         self.bytes -= bytes;
         freed.is_some()
     }

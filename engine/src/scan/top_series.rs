@@ -3,30 +3,30 @@
 use std::collections::BTreeMap;
 
 use super::budget::Budget;
-use super::filter::{Division, Program, Verdict};
+use super::filter::{Division, Program, SeriesMatch};
 use super::request::{Expr, SeriesOrder};
 use crate::error::Result;
 use crate::model::{TagNames, series_key};
 
 /// Memory overhead per retained series, and per component of its sort key.
-const HELD_BYTES: u64 = 96;
+const ENTRY_BYTES: u64 = 96;
 const PART_BYTES: u64 = 24;
 
 /// The sort key of a series. Series with equal sort keys count as one, represented by the smallest series
 /// key.
-type Place = Vec<Vec<u8>>;
+type SortKey = Vec<Vec<u8>>;
 
-pub struct FirstSeries<'a> {
+pub struct TopSeries<'a> {
     order: &'a SeriesOrder,
     names: TagNames,
     /// The row filter. A series is skipped if none of its rows can pass.
     rows: Option<Program>,
     count_max: usize,
-    found: BTreeMap<Place, Vec<u8>>,
+    found: BTreeMap<SortKey, Vec<u8>>,
     budget: &'a Budget,
 }
 
-impl<'a> FirstSeries<'a> {
+impl<'a> TopSeries<'a> {
     pub fn new(
         order: &'a SeriesOrder,
         rows: Option<&Expr>,
@@ -49,33 +49,34 @@ impl<'a> FirstSeries<'a> {
     /// Considers a series. Series must be offered in key order.
     pub fn offer(&mut self, key: Vec<u8>) -> Result<()> {
         if let Some(rows) = &self.rows
-            && matches!(rows.verdict(&|name| series_key::tag_value(&key, name)), Verdict::None)
+            && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
         {
             return Ok(());
         }
-        let place = self.place(&key);
-        let is_late = self.is_full() && self.found.last_key_value().is_none_or(|(last, _)| *last <= place);
-        if is_late || self.found.contains_key(&place) {
+        let sort_key = self.sort_key(&key);
+        let is_past_limit =
+            self.is_full() && self.found.last_key_value().is_none_or(|(last, _)| *last <= sort_key);
+        if is_past_limit || self.found.contains_key(&sort_key) {
             return Ok(());
         }
-        self.budget.take(bytes(&place, &key))?;
-        self.found.insert(place, key);
+        self.budget.reserve(entry_bytes(&sort_key, &key))?;
+        self.found.insert(sort_key, key);
         if self.found.len() > self.count_max
-            && let Some((place, key)) = self.found.pop_last()
+            && let Some((sort_key, key)) = self.found.pop_last()
         {
-            self.budget.give_back(bytes(&place, &key));
+            self.budget.release(entry_bytes(&sort_key, &key));
         }
         Ok(())
     }
 
-    fn place(&self, key: &[u8]) -> Place {
+    fn sort_key(&self, key: &[u8]) -> SortKey {
         match self.order {
             SeriesOrder::Tags => {
                 let tags =
                     series_key::tags(key).flat_map(|(name, value)| [name.into_owned(), value.into_owned()]);
                 std::iter::once(series_key::measurement(key).into_owned()).chain(tags).collect()
             }
-            SeriesOrder::TagSets(names) => vec![tag_set_place(names, &self.names.values(key))],
+            SeriesOrder::TagSets(names) => vec![tag_set_sort_key(names, &self.names.values(key))],
         }
     }
 
@@ -87,16 +88,16 @@ impl<'a> FirstSeries<'a> {
     }
 }
 
-fn bytes(place: &Place, key: &[u8]) -> u64 {
-    let texts: usize = place.iter().map(Vec::len).sum();
-    HELD_BYTES + PART_BYTES * place.len() as u64 + (texts + key.len()) as u64
+fn entry_bytes(sort_key: &SortKey, key: &[u8]) -> u64 {
+    let part_bytes: usize = sort_key.iter().map(Vec::len).sum();
+    ENTRY_BYTES + PART_BYTES * sort_key.len() as u64 + (part_bytes + key.len()) as u64
 }
 
 /// Returns the sort key of a tag set: the names of its non-empty tags and then their values, joined with `|`.
-pub fn tag_set_place<N: AsRef<[u8]>>(names: &[N], values: &[Vec<u8>]) -> Vec<u8> {
-    let there = || names.iter().zip(values).filter(|(_, value)| !value.is_empty());
-    let names: Vec<&[u8]> = there().map(|(name, _)| name.as_ref()).collect();
-    let values: Vec<&[u8]> = there().map(|(_, value)| value.as_slice()).collect();
+pub fn tag_set_sort_key<N: AsRef<[u8]>>(names: &[N], values: &[Vec<u8>]) -> Vec<u8> {
+    let present = || names.iter().zip(values).filter(|(_, value)| !value.is_empty());
+    let names: Vec<&[u8]> = present().map(|(name, _)| name.as_ref()).collect();
+    let values: Vec<&[u8]> = present().map(|(_, value)| value.as_slice()).collect();
     [names, values].concat().join(&b'|')
 }
 
@@ -108,7 +109,7 @@ mod tests {
 
     fn first(order: &SeriesOrder, rows: Option<&Expr>, count_max: usize, keys: &[&str]) -> Vec<String> {
         let budget = Budget::new(1_000, None);
-        let mut first = FirstSeries::new(order, rows, count_max, &budget).expect("compiles");
+        let mut first = TopSeries::new(order, rows, count_max, &budget).expect("compiles");
         let mut keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
         keys.sort();
         for key in keys {
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_many_take_the_memory_of_few() {
+    fn memory_depends_on_the_limit_not_the_series_count() {
         let hosts: Vec<String> = (0..10_000).map(|at| format!("m,h={at:05}")).collect();
         let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
         assert_eq!(first(&SeriesOrder::Tags, None, 2, &hosts), ["m,h=00000", "m,h=00001"]);
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_tag_set_one_series_is_enough_and_those_that_cannot_pass_do_not_count() {
+    fn selects_one_matching_series_per_tag_set() {
         let by_rack = SeriesOrder::TagSets(vec![b"r".to_vec()]);
         let keys = ["m,h=a,r=2", "m,h=b,r=1", "m,h=c,r=1", "m,h=d,r=3", "m,h=e"];
         assert_eq!(first(&by_rack, None, 2, &keys), ["m,h=b,r=1", "m,h=e"]);
@@ -141,13 +142,13 @@ mod tests {
     }
 
     #[test]
-    fn tag_sets_that_have_more_of_the_first_tags_come_first() {
-        let place = |dc: &str, host: &str| tag_set_place(&["dc", "host"], &[dc.into(), host.into()]);
-        assert_eq!(place("x", "a"), b"dc|host|x|a");
-        assert_eq!(place("", "a"), b"host|a");
-        assert_eq!(place("", ""), b"");
-        let mut places = [place("", "a"), place("x", ""), place("x", "b"), place("", "")];
-        places.sort();
-        assert_eq!(places, [place("", ""), place("x", "b"), place("x", ""), place("", "a")]);
+    fn tag_sets_sort_by_tag_names_then_values() {
+        let sort_key = |dc: &str, host: &str| tag_set_sort_key(&["dc", "host"], &[dc.into(), host.into()]);
+        assert_eq!(sort_key("x", "a"), b"dc|host|x|a");
+        assert_eq!(sort_key("", "a"), b"host|a");
+        assert_eq!(sort_key("", ""), b"");
+        let mut sort_keys = [sort_key("", "a"), sort_key("x", ""), sort_key("x", "b"), sort_key("", "")];
+        sort_keys.sort();
+        assert_eq!(sort_keys, [sort_key("", ""), sort_key("x", "b"), sort_key("x", ""), sort_key("", "a")]);
     }
 }

@@ -18,14 +18,14 @@ pub struct Run {
 
 /// Splits ascending `times` into one run per window. Without windows, all rows form one run that starts at
 /// `range_start`.
-pub fn runs(window: Option<Window>, unwindowed: i64, times: &[i64]) -> Runs<'_> {
-    Runs { window, unwindowed, times, at: 0, next: None }
+pub fn runs(window: Option<Window>, range_start: i64, times: &[i64]) -> Runs<'_> {
+    Runs { window, range_start, times, at: 0, next: None }
 }
 
 /// The iterator returned by [`runs`].
 pub struct Runs<'a> {
     window: Option<Window>,
-    unwindowed: i64,
+    range_start: i64,
     times: &'a [i64],
     at: usize,
     /// The end of the previous window. The next run starts there unless that window is empty.
@@ -41,11 +41,11 @@ impl Iterator for Runs<'_> {
         let time = *self.times.get(first)?;
         let Some(window) = self.window else {
             self.at = self.times.len();
-            return Some(Run { start: self.unwindowed, rows: first..self.times.len() });
+            return Some(Run { start: self.range_start, rows: first..self.times.len() });
         };
         let (start, end) = match self.next.and_then(|start| Some((start, start.checked_add(window.every)?))) {
             Some((start, end)) if time < end => (start, Some(end)),
-            _ => bounds_of(window, time),
+            _ => window_bounds(window, time),
         };
         self.next = end;
         self.at = match end {
@@ -57,7 +57,7 @@ impl Iterator for Runs<'_> {
 }
 
 /// Returns the start and end of the window that contains `time`. The end is `None` if it exceeds `i64::MAX`.
-pub fn bounds_of(window: Window, time: i64) -> (i64, Option<i64>) {
+pub fn window_bounds(window: Window, time: i64) -> (i64, Option<i64>) {
     let fast = time
         .checked_sub(window.offset)
         .and_then(|shifted| time.checked_sub(shifted.rem_euclid(window.every)))
@@ -73,9 +73,9 @@ pub fn bounds_of(window: Window, time: i64) -> (i64, Option<i64>) {
 
 /// Returns the start of the window that contains both `first` and `last`, if there is one. Without windows,
 /// returns `range_start`.
-pub fn start_of_both(window: Option<Window>, unwindowed: i64, first: i64, last: i64) -> Option<i64> {
-    let Some(window) = window else { return Some(unwindowed) };
-    let (start, end) = bounds_of(window, first);
+pub fn common_window_start(window: Option<Window>, range_start: i64, first: i64, last: i64) -> Option<i64> {
+    let Some(window) = window else { return Some(range_start) };
+    let (start, end) = window_bounds(window, first);
     end.is_none_or(|end| last < end).then_some(start)
 }
 
@@ -112,13 +112,13 @@ mod tests {
         let all: Vec<Run> = runs(Some(window), 0, &[TIME_MIN, 0, 5, TIME_MAX]).collect();
         assert_eq!(all.iter().map(|run| run.rows.len()).collect::<Vec<_>>(), vec![1, 1, 2]);
         assert_eq!(all[0].start, window.start_of(TIME_MIN));
-        assert_eq!(start_of_both(Some(window), 0, 5, TIME_MAX), Some(5));
-        assert_eq!(start_of_both(Some(window), 0, 4, 5), None);
+        assert_eq!(common_window_start(Some(window), 0, 5, TIME_MAX), Some(5));
+        assert_eq!(common_window_start(Some(window), 0, 4, 5), None);
     }
 
     proptest! {
         #[test]
-        fn runs_equal_a_division_per_row(
+        fn runs_match_per_row_window_computation(
             mut times in prop::collection::vec(-2000i64..2000, 0..200),
             every in 1i64..700,
             offset in -1000i64..1000,

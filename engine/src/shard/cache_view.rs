@@ -5,21 +5,21 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::CacheSize;
-use crate::cache::{Cache, Newest, Part, ReusedRows, Survey, newest, rows_together};
-use crate::compact::ordering::in_order;
-use crate::compact::snapshot::read_piece;
+use crate::cache::{Cache, NewestRows, ReadSelection, RowBuffer, RowStats, max_rows_per_part, newest};
+use crate::compact::ordering::sort_rows;
+use crate::compact::snapshot::read_chunk;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::limits::rows_max;
 use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
 use crate::task::sort::sorted;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
-const FIELDS_UNKNOWN: usize = 1024;
+const ASSUMED_FIELD_COUNT: usize = 1024;
 
 /// Approximate cost in nanoseconds of inspecting one cached row, and one field of a shape.
-const SURVEYED_NS: u64 = 8;
-const SURVEYED_FIELD_NS: u64 = 100;
+const ROW_COST_NS: u64 = 8;
+const FIELD_COST_NS: u64 = 100;
 
 /// A scan's view of the rows of a shard that have not been written to files yet.
 #[derive(Clone)]
@@ -31,13 +31,13 @@ pub struct CacheView {
 
 impl CacheView {
     pub(crate) fn new() -> Self {
-        Self::expecting(0)
+        Self::with_capacity(0)
     }
 
     /// Creates an empty view sized for the given number of series.
-    pub(super) fn expecting(series: usize) -> Self {
+    pub(super) fn with_capacity(series: usize) -> Self {
         Self {
-            index: Rc::new(RefCell::new(ActiveIndex::expecting(series))),
+            index: Rc::new(RefCell::new(ActiveIndex::with_expected_len(series))),
             sealed: None,
             hot: Rc::new(RefCell::new(Cache::new())),
         }
@@ -66,12 +66,12 @@ impl CacheView {
 
     /// Returns the currently active series in key order. Some may have no rows. The positions stay valid for
     /// the lifetime of the view.
-    pub async fn sorted(&self, pace: &Pace) -> Rc<Vec<SeriesPosition>> {
+    pub async fn sorted(&self, pace: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
         sorted_positions(&self.index, pace).await
     }
 
     /// Returns the series of one measurement in key order, given the result of [`sorted`](Self::sorted).
-    pub fn of_measurement(&self, sorted: &[SeriesPosition], measurement: &[u8]) -> Vec<SeriesPosition> {
+    pub fn measurement_series(&self, sorted: &[SeriesPosition], measurement: &[u8]) -> Vec<SeriesPosition> {
         let mut escaped = Vec::new();
         series_key::escape_measurement_into(&mut escaped, measurement);
         let index = self.index.borrow();
@@ -107,43 +107,48 @@ impl CacheView {
 
     /// Returns the selected rows of a series, sorted and deduplicated, or `None` if there are none. Yields
     /// periodically if many rows are out of order.
-    pub async fn read(&self, position: SeriesPosition, part: Part<'_>, pace: &Pace) -> Option<Rows> {
-        let part = Part { with_versions: part.with_versions || self.is_mixed(), ..part };
+    pub async fn read(
+        &self,
+        position: SeriesPosition,
+        part: ReadSelection<'_>,
+        pace: &YieldBudget,
+    ) -> Option<Rows> {
+        let part = ReadSelection { with_versions: part.with_versions || self.has_version_overlap(), ..part };
         let caches = || self.caches();
-        let width = part.wanted.map_or(FIELDS_UNKNOWN, <[Vec<u8>]>::len);
+        let width = part.wanted.map_or(ASSUMED_FIELD_COUNT, <[Vec<u8>]>::len);
         if self.row_count(position) <= rows_max(width)
-            && !caches().any(|cache| cache.borrow().is_long_to_order(position))
+            && !caches().any(|cache| cache.borrow().needs_incremental_sort(position))
         {
-            return self.read_at_once(position, part);
+            return self.read_sync(position, part);
         }
         // Start reading every generation before the first yield, so that a concurrent delete affects none of
         // them.
         let begin = |cache: &Rc<RefCell<Cache>>| {
-            let mut rows = ReusedRows::default();
+            let mut rows = RowBuffer::default();
             let walk = cache.borrow().begin_reading(&self.index.borrow(), position, part, &mut rows);
             walk.map(|walk| (cache.clone(), walk, rows))
         };
-        let begun: Vec<_> = caches().filter_map(begin).collect();
+        let readers: Vec<_> = caches().filter_map(begin).collect();
         let mut all = Rows::default();
-        for (cache, mut walk, mut rows) in begun {
-            let mut own = Rows::default();
+        for (cache, mut walk, mut rows) in readers {
+            let mut generation_rows = Rows::default();
             loop {
-                read_piece(&self.index, &cache, &mut walk, part, &mut rows, pace).await;
+                read_chunk(&self.index, &cache, &mut walk, part, &mut rows, pace).await;
                 if walk.is_at_end() {
                     break;
                 }
-                while let Some(piece) = rows.take_piece() {
-                    join(&mut own, piece);
+                while let Some(chunk) = rows.take_part() {
+                    append_rows(&mut generation_rows, chunk);
                 }
             }
-            join(&mut own, rows.into_rows());
+            append_rows(&mut generation_rows, rows.into_rows());
             if all.is_empty() {
-                all = own;
+                all = generation_rows;
             } else {
-                append_newer(&mut all, own, part);
+                append_newer(&mut all, generation_rows, part);
             }
         }
-        let all = in_order(all, pace).await;
+        let all = sort_rows(all, pace).await;
         (!all.is_empty()).then_some(all)
     }
 
@@ -158,19 +163,19 @@ impl CacheView {
         position: SeriesPosition,
         time: TimeRange,
         wanted: &[Vec<u8>],
-        pace: &Pace,
+        pace: &YieldBudget,
     ) -> Vec<(i64, i64, usize)> {
-        let mut survey = Survey::default();
+        let mut stats = RowStats::default();
         for cache in self.caches() {
-            let Some(mut walk) = cache.borrow().begin_survey(position) else { continue };
-            let mut before = survey.times.len();
-            while cache.borrow().survey_on(&mut walk, time, &mut survey) {
-                pace.spent(100 + SURVEYED_NS * (survey.times.len() - before) as u64).await;
-                before = survey.times.len();
+            let Some(mut walk) = cache.borrow().begin_row_stats(position) else { continue };
+            let mut before = stats.times.len();
+            while cache.borrow().row_stats_step(&mut walk, time, &mut stats) {
+                pace.consume(100 + ROW_COST_NS * (stats.times.len() - before) as u64).await;
+                before = stats.times.len();
             }
         }
         let (wanted, mut fields, mut widest) = (wanted.iter().collect::<HashSet<_>>(), HashSet::new(), 0);
-        for &shape in &survey.shapes {
+        for &shape in &stats.shapes {
             let shape = self.index.borrow().shapes()[shape as usize].clone();
             let mut width = 0;
             for field in shape.fields.iter().filter(|field| wanted.contains(&field.name)) {
@@ -180,38 +185,38 @@ impl CacheView {
                 width += 1;
             }
             widest = widest.max(width);
-            pace.spent(SURVEYED_FIELD_NS * shape.fields.len() as u64).await;
+            pace.consume(FIELD_COST_NS * shape.fields.len() as u64).await;
         }
-        let times = sorted(survey.times, pace).await;
-        let together = times.chunks(rows_together(fields.len(), widest));
-        together.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
+        let times = sorted(stats.times, pace).await;
+        let chunks = times.chunks(max_rows_per_part(fields.len(), widest));
+        chunks.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
     }
 
     /// Returns whether the sealed generation may have higher versions than the hot one.
-    pub(super) fn is_mixed(&self) -> bool {
-        let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().versions_kept();
+    pub(super) fn has_version_overlap(&self) -> bool {
+        let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().tracked_versions();
         let sealed = self.sealed.as_ref().and_then(versions);
         sealed.zip(versions(&self.hot)).is_some_and(|(sealed, hot)| sealed.1 > hot.0)
     }
 
-    pub(super) fn read_at_once(&self, position: SeriesPosition, part: Part<'_>) -> Option<Rows> {
+    pub(super) fn read_sync(&self, position: SeriesPosition, part: ReadSelection<'_>) -> Option<Rows> {
         let index = self.index.borrow();
         let hot = self.hot.borrow().read(&index, position, part);
         let Some(sealed) = &self.sealed else { return hot };
         match (sealed.borrow().read(&index, position, part), hot) {
             (Some(mut rows), Some(hot)) => {
                 append_newer(&mut rows, hot, part);
-                rows.bring_to_order();
+                rows.sort_and_deduplicate();
                 Some(rows)
             }
             (sealed, hot) => sealed.or(hot),
         }
     }
 
-    /// Applies [`Cache::time_of_first`] to both generations and returns the earlier result.
+    /// Applies [`Cache::first_rows_cutoff`] to both generations and returns the earlier result.
     pub fn time_of_first(&self, position: SeriesPosition, time: TimeRange, rows: usize) -> Option<i64> {
-        let of = |cache: &Rc<RefCell<Cache>>| cache.borrow().time_of_first(position, time, rows);
-        self.sealed.iter().chain([&self.hot]).filter_map(of).min()
+        let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().first_rows_cutoff(position, time, rows);
+        self.sealed.iter().chain([&self.hot]).filter_map(time_in).min()
     }
 
     /// Applies [`newest`] to both generations.
@@ -221,7 +226,7 @@ impl CacheView {
         time: TimeRange,
         wanted: &[Vec<u8>],
         rows: usize,
-    ) -> Option<Newest> {
+    ) -> Option<NewestRows> {
         let (index, hot) = (self.index.borrow(), self.hot.borrow());
         match &self.sealed {
             None => newest(&[&hot], &index, position, time, wanted, rows),
@@ -233,7 +238,7 @@ impl CacheView {
     pub fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
         let (hot, sealed) = (self.hot.borrow(), self.sealed.as_ref().map(|cache| cache.borrow()));
         self.index.borrow().fields_of(measurement, |shape| {
-            hot.rows_of_shape(shape) + sealed.as_ref().map_or(0, |cache| cache.rows_of_shape(shape)) > 0
+            hot.shape_row_count(shape) + sealed.as_ref().map_or(0, |cache| cache.shape_row_count(shape)) > 0
         })
     }
 
@@ -260,8 +265,9 @@ impl CacheView {
     /// if versions are not tracked.
     pub(super) fn version_min(&self, with_sealed: bool) -> Option<Version> {
         let sealed = self.sealed.as_ref().filter(|_| with_sealed);
-        let kept = sealed.into_iter().chain([&self.hot]).filter_map(|cache| cache.borrow().versions_kept());
-        kept.map(|(min, _)| min).min()
+        let ranges =
+            sealed.into_iter().chain([&self.hot]).filter_map(|cache| cache.borrow().tracked_versions());
+        ranges.map(|(min, _)| min).min()
     }
 
     pub(crate) fn index(&self) -> &Rc<RefCell<ActiveIndex>> {
@@ -290,7 +296,7 @@ impl CacheView {
 }
 
 /// Appends `later` to `all`, without copying if `all` is empty.
-fn join(all: &mut Rows, later: Rows) {
+fn append_rows(all: &mut Rows, later: Rows) {
     if all.is_empty() {
         *all = later;
     } else {
@@ -302,11 +308,11 @@ fn join(all: &mut Rows, later: Rows) {
 ///
 /// If versions were not requested, all hot rows are newer. Versions are then stripped from both sides,
 /// because only a generation with out-of-order rows would have returned any.
-fn append_newer(rows: &mut Rows, mut newer: Rows, part: Part<'_>) {
+fn append_newer(rows: &mut Rows, mut newer: Rows, part: ReadSelection<'_>) {
     if !part.with_versions {
         [&mut *rows, &mut newer]
             .into_iter()
-            .for_each(|rows| rows.forget_versions(&((0, 0)..(u64::MAX, u64::MAX))));
+            .for_each(|rows| rows.strip_versions(&((0, 0)..(u64::MAX, u64::MAX))));
     }
     rows.append(&newer);
 }

@@ -10,7 +10,7 @@
 
 use crate::compact::file::{SUFFIX, file_name};
 use crate::compact::manifest::Manifest;
-use crate::disk::{DirEntry, Disk, Removed, ignore_failed_removal, remove_own_files};
+use crate::disk::{DirEntry, Disk, RemovalOutcome, ignore_failed_removal, remove_own_files};
 use crate::error::Result;
 use crate::tsm::TEMPORARY_SUFFIX;
 
@@ -18,7 +18,7 @@ const MANIFEST: &str = "manifest";
 const ORPHAN: &str = ".orphan-";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FileKind {
     Manifest,
     Finished(u64),
     Unfinished,
@@ -26,19 +26,19 @@ enum Kind {
 }
 
 /// Classifies a file name. Returns `None` if the engine does not create files with this name.
-fn kind_of(name: &str) -> Option<Kind> {
+fn classify(name: &str) -> Option<FileKind> {
     if matches!(name, MANIFEST | "manifest.new") {
-        return Some(Kind::Manifest);
+        return Some(FileKind::Manifest);
     }
     let id = name.split_once(SUFFIX)?.0.parse().ok()?;
     let rest = name.strip_prefix(&file_name(id))?;
     let is_incoming =
         |hex: &str| id == 0 && hex.len() == 16 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
     match rest {
-        "" => Some(Kind::Finished(id)),
-        TEMPORARY_SUFFIX => Some(Kind::Unfinished),
-        _ if rest.strip_prefix('.').is_some_and(is_incoming) => Some(Kind::Unfinished),
-        _ => rest.strip_prefix(ORPHAN)?.parse::<u64>().ok().map(|_| Kind::Orphan),
+        "" => Some(FileKind::Finished(id)),
+        TEMPORARY_SUFFIX => Some(FileKind::Unfinished),
+        _ if rest.strip_prefix('.').is_some_and(is_incoming) => Some(FileKind::Unfinished),
+        _ => rest.strip_prefix(ORPHAN)?.parse::<u64>().ok().map(|_| FileKind::Orphan),
     }
 }
 
@@ -50,25 +50,25 @@ fn kind_of(name: &str) -> Option<Kind> {
 /// that no new file overwrites it.
 pub(super) async fn remove_leftovers<D: Disk>(
     disk: &D,
-    folder: &str,
+    dir: &str,
     entries: &[DirEntry],
     manifest: &Manifest,
 ) -> Result<Vec<String>> {
     let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
     let mut orphans = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_dir) {
-        let path = format!("{folder}/{}", entry.name);
-        match kind_of(&entry.name) {
-            None | Some(Kind::Manifest | Kind::Orphan) => {}
-            Some(Kind::Finished(id)) if manifest.files.iter().any(|file| file.id == id) => {}
-            Some(Kind::Finished(_)) if !exists(MANIFEST) => {
-                let taken =
+        let path = format!("{dir}/{}", entry.name);
+        match classify(&entry.name) {
+            None | Some(FileKind::Manifest | FileKind::Orphan) => {}
+            Some(FileKind::Finished(id)) if manifest.files.iter().any(|file| file.id == id) => {}
+            Some(FileKind::Finished(_)) if !exists(MANIFEST) => {
+                let existing =
                     (1..).take_while(|number| exists(&format!("{}{ORPHAN}{number}", entry.name))).count();
-                let orphan = format!("{path}{ORPHAN}{}", taken + 1);
+                let orphan = format!("{path}{ORPHAN}{}", existing + 1);
                 disk.rename(&path, &orphan).await?;
                 orphans.push(orphan);
             }
-            Some(Kind::Finished(_) | Kind::Unfinished) => {
+            Some(FileKind::Finished(_) | FileKind::Unfinished) => {
                 ignore_failed_removal(disk.remove_file(&path).await)?
             }
         }
@@ -77,8 +77,8 @@ pub(super) async fn remove_leftovers<D: Disk>(
 }
 
 /// Removes the directory of a dropped shard whose files are closed. Safe to retry after an error.
-pub(crate) async fn remove_directory<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
+pub(crate) async fn remove_directory<D: Disk>(disk: &D, dir: &str) -> Result<RemovalOutcome> {
     // Listing syncs the directory, so the manifest is durably removed before any file that it lists.
-    disk.remove_file(&format!("{folder}/{MANIFEST}")).await?;
-    remove_own_files(disk, folder, |name| kind_of(name).is_some()).await
+    disk.remove_file(&format!("{dir}/{MANIFEST}")).await?;
+    remove_own_files(disk, dir, |name| classify(name).is_some()).await
 }

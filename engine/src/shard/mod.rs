@@ -18,18 +18,18 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use self::directory::remove_leftovers;
-use self::reorder_buffer::{Placed, ReorderBuffer};
-use crate::cache::{Entered, Inserted, Places};
+use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
+use crate::cache::{BatchPositions, FirstSeen, InsertCounts};
 use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::Manifest;
-use crate::compact::plan::FileFacts;
+use crate::compact::plan::FileSummary;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::COMPACTION_FILES_MAX;
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, Version};
 use crate::stats::ShardWrites;
-use crate::task::notify::Gate;
+use crate::task::notify::LocalMutex;
 use crate::tsm::BlockCache;
 
 pub use self::cache_view::CacheView;
@@ -43,27 +43,27 @@ const MOVED_SERIES_MAX: u64 = 20_000;
 pub struct Shard<D: Disk> {
     pub(crate) id: ShardId,
     pub(crate) group: ShardGroupId,
-    pub(crate) folder: String,
+    pub(crate) dir: String,
     /// Excludes the batches in `reorder_buffer`.
     cache: RefCell<CacheView>,
-    held: RefCell<ReorderBuffer>,
+    reorder_buffer: RefCell<ReorderBuffer>,
     /// Pairs of WAL ID and the last sequence number applied to the hot and to the sealed generation.
-    hot_through: RefCell<Vec<(u64, u64)>>,
-    sealed_through: RefCell<Vec<(u64, u64)>>,
+    hot_sequences: RefCell<Vec<(u64, u64)>>,
+    sealed_sequences: RefCell<Vec<(u64, u64)>>,
     /// Loaded on first use.
     files: RefCell<Option<FileSet<D>>>,
     /// Paths of orphaned files that were renamed when `files` was loaded and have not been reported yet.
     pub(crate) orphans: RefCell<Vec<String>>,
     /// True if `files` has tombstones that are not in the on-disk manifest yet.
-    is_ahead: Cell<bool>,
+    is_manifest_dirty: Cell<bool>,
     /// True if a view has been requested since startup.
-    is_read: Cell<bool>,
-    reading: Gate,
+    has_been_read: Cell<bool>,
+    load_lock: LocalMutex,
     /// One bit per recent batch, set if it arrived after a batch with newer timestamps. The lowest bit is the
     /// most recent batch.
-    late: Cell<u16>,
+    late_history: Cell<u16>,
     /// Set while the sealed generation still accepts late rows.
-    seam: Cell<Option<Seam>>,
+    late_window: Cell<Option<LateWindow>>,
     /// The time of the last write, according to the store's clock.
     pub(crate) written_at_ns: Cell<u64>,
     /// Bytes of rows that were snapshotted to free memory or WAL space since the shard last went cold.
@@ -112,7 +112,7 @@ pub(crate) struct CacheSize {
 
 /// The period after sealing during which late rows still go to the sealed generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seam {
+struct LateWindow {
     /// The newest timestamp when the generation was sealed. Rows up to this time count as late.
     time: i64,
     /// The number of batches until the window closes.
@@ -121,7 +121,7 @@ struct Seam {
 
 /// A WAL record whose entries may not all have been applied to the caches yet.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Unfinished {
+pub(crate) struct PartialRecord {
     pub wal_id: u64,
     pub sequence: u64,
     /// The minimum version of its entries, if they have versions.
@@ -130,7 +130,7 @@ pub(crate) struct Unfinished {
 
 /// The length of a late window in batches. By then, the requests that other cores were parsing when the
 /// generation was sealed should have arrived.
-const SEAM_BATCHES: u32 = u16::BITS;
+const LATE_WINDOW_BATCHES: u32 = u16::BITS;
 
 /// A consistent view of one shard for scans.
 pub struct ShardView<D: Disk> {
@@ -153,9 +153,9 @@ impl<D: Disk> FileSet<D> {
     /// Builds the file set for a manifest. Handles in `previous` are reused, so open files stay open.
     pub(crate) fn new(
         mut manifest: Manifest,
-        before: &[Rc<ShardFile<D>>],
+        previous: &[Rc<ShardFile<D>>],
         disk: &D,
-        folder: &str,
+        dir: &str,
         cache: &Rc<BlockCache>,
     ) -> Result<Self> {
         if manifest.files.iter().all(|file| file.versions.is_none()) {
@@ -165,10 +165,10 @@ impl<D: Disk> FileSet<D> {
         let files = manifest
             .files
             .iter()
-            .map(|entry| match before.iter().find(|file| file.entry.id == entry.id) {
+            .map(|entry| match previous.iter().find(|file| file.entry.id == entry.id) {
                 Some(file) if file.entry == *entry => file.clone(),
                 Some(file) => Rc::new(file.with_entry(*entry)),
-                None => Rc::new(ShardFile::new(disk, folder, *entry, cache)),
+                None => Rc::new(ShardFile::new(disk, dir, *entry, cache)),
             })
             .collect();
         let tombstones = Rc::new(manifest.compile_tombstones()?);
@@ -177,8 +177,9 @@ impl<D: Disk> FileSet<D> {
 
     /// Opens the files that are not in `previous`. Errors are ignored here, because the next read reports
     /// them.
-    async fn open_new(&self, before: &Self) {
-        let is_new = |file: &&Rc<ShardFile<D>>| before.files.iter().all(|old| old.entry.id != file.entry.id);
+    async fn open_new(&self, previous: &Self) {
+        let is_new =
+            |file: &&Rc<ShardFile<D>>| previous.files.iter().all(|old| old.entry.id != file.entry.id);
         for file in self.files.iter().filter(is_new) {
             if let Ok(reader) = file.reader().await {
                 let _ = reader.schema().await;
@@ -187,14 +188,14 @@ impl<D: Disk> FileSet<D> {
     }
 
     /// Returns the compaction planner's input. Versions below `watermark` are obsolete.
-    pub(crate) fn facts(&self, settled: Version) -> Vec<FileFacts> {
+    pub(crate) fn summaries(&self, watermark: Version) -> Vec<FileSummary> {
         let masks = |id| self.tombstones.iter().filter(move |tombstone| tombstone.masks_file(id)).count();
         let files = self.manifest.files.iter();
         files
-            .map(|file| FileFacts {
+            .map(|file| FileSummary {
                 level: file.level,
                 bytes: file.bytes,
-                tombstones: masks(file.id) + usize::from(file.has_versions_before(settled)),
+                tombstones: masks(file.id) + usize::from(file.has_versions_before(watermark)),
             })
             .collect()
     }
@@ -210,18 +211,18 @@ impl<D: Disk> Shard<D> {
         Self {
             id: shard.shard,
             group: shard.group,
-            folder: format!("data/{}/{}", shard.group, shard.shard),
+            dir: format!("data/{}/{}", shard.group, shard.shard),
             cache: RefCell::new(CacheView::new()),
-            held: RefCell::default(),
-            hot_through: RefCell::default(),
-            sealed_through: RefCell::default(),
+            reorder_buffer: RefCell::default(),
+            hot_sequences: RefCell::default(),
+            sealed_sequences: RefCell::default(),
             files: RefCell::new(None),
             orphans: RefCell::default(),
-            is_ahead: Cell::new(false),
-            is_read: Cell::new(false),
-            reading: Gate::new(),
-            late: Cell::new(0),
-            seam: Cell::new(None),
+            is_manifest_dirty: Cell::new(false),
+            has_been_read: Cell::new(false),
+            load_lock: LocalMutex::new(),
+            late_history: Cell::new(0),
+            late_window: Cell::new(None),
             written_at_ns: Cell::new(0),
             spilled_bytes: Cell::new(0),
             is_digest_wanted: Cell::new(false),
@@ -236,7 +237,7 @@ impl<D: Disk> Shard<D> {
 
     /// Returns the path of the TSM file with this ID.
     pub(crate) fn path(&self, id: u64) -> String {
-        format!("{}/{}", self.folder, file_name(id))
+        format!("{}/{}", self.dir, file_name(id))
     }
 
     /// Returns the temporary path for a file that is being received. Leftover files are removed at startup.
@@ -250,7 +251,7 @@ impl<D: Disk> Shard<D> {
 
     /// Returns a consistent view for a scan. See the module documentation for its guarantees.
     pub async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
-        self.is_read.set(true);
+        self.has_been_read.set(true);
         let set = self.file_set(disk, cache).await?;
         // Do not await between reading the files and the cache. A snapshot moves rows from one to the other
         // atomically.
@@ -264,9 +265,9 @@ impl<D: Disk> Shard<D> {
 
     /// Opens the new files in `next` ahead of time if the shard has been queried, so that queries do not have
     /// to wait for them.
-    pub(crate) async fn prepare(&self, next: &FileSet<D>, before: &FileSet<D>) {
-        if self.is_read.get() {
-            next.open_new(before).await;
+    pub(crate) async fn preopen_files(&self, next: &FileSet<D>, previous: &FileSet<D>) {
+        if self.has_been_read.get() {
+            next.open_new(previous).await;
         }
     }
 
@@ -276,20 +277,20 @@ impl<D: Disk> Shard<D> {
         if let Some(set) = self.files.borrow().as_ref() {
             return Ok(set.clone());
         }
-        let _inside = self.reading.enter().await;
+        let _guard = self.load_lock.lock().await;
         if let Some(set) = self.files.borrow().as_ref() {
             return Ok(set.clone());
         }
-        let entries = disk.list(&self.folder).await?;
-        let manifest = Manifest::read(disk, &self.folder, &entries).await?;
-        *self.orphans.borrow_mut() = remove_leftovers(disk, &self.folder, &entries, &manifest).await?;
-        let set = FileSet::new(manifest, &[], disk, &self.folder, cache)?;
+        let entries = disk.list(&self.dir).await?;
+        let manifest = Manifest::read(disk, &self.dir, &entries).await?;
+        *self.orphans.borrow_mut() = remove_leftovers(disk, &self.dir, &entries, &manifest).await?;
+        let set = FileSet::new(manifest, &[], disk, &self.dir, cache)?;
         *self.files.borrow_mut() = Some(set.clone());
         Ok(set)
     }
 
     /// Returns the files if the manifest has already been loaded.
-    pub(crate) fn known_files(&self) -> Option<FileSet<D>> {
+    pub(crate) fn loaded_files(&self) -> Option<FileSet<D>> {
         self.files.borrow().clone()
     }
 
@@ -302,96 +303,102 @@ impl<D: Disk> Shard<D> {
 
     /// Flushes the reorder buffer and returns the caches.
     pub(crate) fn cache(&self) -> CacheView {
-        self.held.borrow_mut().note_look();
-        self.put_held();
+        self.reorder_buffer.borrow_mut().record_read();
+        self.flush_reorder_buffer();
         self.cache.borrow().clone()
     }
 
     /// Returns the size of the caches, including the bytes in the reorder buffer.
     pub(crate) fn cache_size(&self) -> CacheSize {
         let mut size = self.cache.borrow().size();
-        size.row_bytes += self.held.borrow().bytes();
+        size.row_bytes += self.reorder_buffer.borrow().bytes();
         size
     }
 
     /// Inserts a batch into the hot generation. Also returns whether it may have added new series, fields or
     /// tag keys.
-    pub(crate) fn insert(&self, batch: &Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
-        self.put_held();
-        let places = self.arrive(batch, wal_id, sequence);
-        self.put(batch, &places)
+    pub(crate) fn insert(&self, batch: &Batch, wal_id: u64, sequence: u64) -> (InsertCounts, bool) {
+        self.flush_reorder_buffer();
+        let positions = self.register_batch(batch, wal_id, sequence);
+        self.apply_batch(batch, &positions)
     }
 
     /// Inserts a batch like [`insert`](Self::insert), but may hold it in the reorder buffer if recent batches
     /// arrived late. It then enters the cache after more batches arrive or before the next read.
-    pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
-        let places = self.arrive(&batch, wal_id, sequence);
-        let placed = Placed { batch, places };
-        if self.late.get() == 0 || !self.held.borrow_mut().takes(&placed, &self.cache.borrow()) {
-            self.put_held();
-            return self.put(&placed.batch, &placed.places);
+    pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (InsertCounts, bool) {
+        let positions = self.register_batch(&batch, wal_id, sequence);
+        let resolved = ResolvedBatch { batch, positions };
+        if self.late_history.get() == 0
+            || !self.reorder_buffer.borrow_mut().accepts(&resolved, &self.cache.borrow())
+        {
+            self.flush_reorder_buffer();
+            return self.apply_batch(&resolved.batch, &resolved.positions);
         }
-        let inserted = placed.inserted();
-        let first = self.held.borrow_mut().add(placed);
-        if let Some(Placed { batch, places }) = first {
-            self.put(&batch, &places);
+        let inserted = resolved.inserted();
+        let first = self.reorder_buffer.borrow_mut().add(resolved);
+        if let Some(ResolvedBatch { batch, positions }) = first {
+            self.apply_batch(&batch, &positions);
         }
         (inserted, false)
     }
 
     /// Records a batch's WAL sequence number and whether it is late, and resolves its series and shapes in
     /// the index.
-    fn arrive(&self, batch: &Batch, wal_id: u64, sequence: u64) -> Places {
-        self.note_through(wal_id, sequence);
+    fn register_batch(&self, batch: &Batch, wal_id: u64, sequence: u64) -> BatchPositions {
+        self.record_sequence(wal_id, sequence);
         let cache = self.cache.borrow();
-        let newest = self.held.borrow().time_max().max(cache.hot.borrow().time_range().end.saturating_sub(1));
-        self.late.set(self.late.get() << 1 | u16::from(batch.times().1 < newest));
-        Places::of(&mut cache.index.borrow_mut(), batch)
+        let newest = self
+            .reorder_buffer
+            .borrow()
+            .time_max()
+            .max(cache.hot.borrow().time_range().end.saturating_sub(1));
+        self.late_history.set(self.late_history.get() << 1 | u16::from(batch.times().1 < newest));
+        BatchPositions::resolve(&mut cache.index.borrow_mut(), batch)
     }
 
     /// Moves all batches from the reorder buffer into the cache.
-    fn put_held(&self) {
-        let held = self.held.borrow_mut().take();
-        for Placed { batch, places } in held {
-            self.put(&batch, &places);
+    fn flush_reorder_buffer(&self) {
+        let batches = self.reorder_buffer.borrow_mut().take();
+        for ResolvedBatch { batch, positions } in batches {
+            self.apply_batch(&batch, &positions);
         }
     }
 
-    fn put(&self, batch: &Batch, places: &Places) -> (Inserted, bool) {
+    fn apply_batch(&self, batch: &Batch, positions: &BatchPositions) -> (InsertCounts, bool) {
         let cache = self.cache.borrow();
         let mut index = cache.index.borrow_mut();
         let mut hot = cache.hot.borrow_mut();
-        let keeps_versions = self.keeps_versions();
-        if keeps_versions {
-            hot.keep_versions();
+        let tracks_versions = self.tracks_versions();
+        if tracks_versions {
+            hot.track_versions();
         }
-        let seam = self.seam.get();
-        let belongs_before = |time| seam.is_some_and(|seam: Seam| time <= seam.time);
-        let mut inserted = hot.insert_some(batch, places, |time| !belongs_before(time));
+        let late_window = self.late_window.get();
+        let is_late = |time| late_window.is_some_and(|late_window: LateWindow| time <= late_window.time);
+        let mut inserted = hot.insert_filtered(batch, positions, |time| !is_late(time));
         // Each generation starts empty, so a series that is new to it usually has rows in files already. Only
         // the index knows whether it is new to the shard.
         let mut is_new = false;
-        let mut meet = |Entered { series, shapes }| {
-            series.into_iter().for_each(|position| is_new |= index.meet_series(position));
-            shapes.into_iter().for_each(|position| is_new |= index.meet_shape(position));
+        let mut mark_seen = |FirstSeen { series, shapes }| {
+            series.into_iter().for_each(|position| is_new |= index.mark_series_seen(position));
+            shapes.into_iter().for_each(|position| is_new |= index.mark_shape_seen(position));
         };
-        meet(hot.take_entered());
-        if let Some((seam, sealed)) = seam.zip(cache.sealed.as_ref()) {
+        mark_seen(hot.take_first_seen());
+        if let Some((late_window, sealed)) = late_window.zip(cache.sealed.as_ref()) {
             let mut sealed = sealed.borrow_mut();
-            if keeps_versions {
-                sealed.keep_versions();
+            if tracks_versions {
+                sealed.track_versions();
             }
-            inserted += sealed.insert_some(batch, places, belongs_before);
-            meet(sealed.take_entered());
-            let batches = seam.batches.saturating_sub(1);
-            let is_open = batches > 0 && inserted.full == 0;
-            self.seam.set(is_open.then_some(Seam { batches, ..seam }));
+            inserted += sealed.insert_filtered(batch, positions, is_late);
+            mark_seen(sealed.take_first_seen());
+            let batches = late_window.batches.saturating_sub(1);
+            let is_open = batches > 0 && inserted.dropped == 0;
+            self.late_window.set(is_open.then_some(LateWindow { batches, ..late_window }));
         }
         (inserted, is_new)
     }
 
     /// Returns whether incoming rows need versions to resolve conflicts with other rows.
-    fn keeps_versions(&self) -> bool {
+    fn tracks_versions(&self) -> bool {
         self.has_peers.get() || self.files.borrow().as_ref().is_some_and(FileSet::has_versions)
     }
 
@@ -399,7 +406,7 @@ impl<D: Disk> Shard<D> {
     /// if versions are not tracked.
     pub(crate) fn version_min(&self, with_sealed: bool) -> Option<Version> {
         if self.has_peers.get() {
-            self.put_held();
+            self.flush_reorder_buffer();
         }
         self.cache.borrow().version_min(with_sealed)
     }
@@ -407,12 +414,12 @@ impl<D: Disk> Shard<D> {
     /// Returns the maximum version in the sealed generation, if versions are tracked.
     pub(crate) fn sealed_version_max(&self) -> Option<Version> {
         let cache = self.cache.borrow();
-        let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().versions_kept());
+        let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().tracked_versions());
         versions.map(|(_, max)| max)
     }
 
     /// Returns the deletes that are newer than `version`, and so apply to late rows with that version.
-    pub(crate) fn deletes_behind(&self, version: Version) -> Vec<Rc<Tombstone>> {
+    pub(crate) fn deletes_newer_than(&self, version: Version) -> Vec<Rc<Tombstone>> {
         let files = self.files.borrow();
         let all = files.iter().flat_map(|set| set.tombstones.iter());
         all.filter(|delete| delete.predicate.before.is_some_and(|before| before > version)).cloned().collect()
@@ -420,17 +427,17 @@ impl<D: Disk> Shard<D> {
 
     /// Forgets which series, fields and tag keys have been seen. A delete may have removed them, so they must
     /// count as new when they are written again.
-    pub(crate) fn forget_met(&self) {
-        self.cache.borrow().index.borrow_mut().forget_met();
+    pub(crate) fn reset_seen(&self) {
+        self.cache.borrow().index.borrow_mut().clear_seen();
     }
 
     /// Adds a written batch to the write statistics.
-    pub(crate) fn note_write(&self, inserted: Inserted) {
+    pub(crate) fn record_write(&self, inserted: InsertCounts) {
         let mut writes = self.writes.get();
         writes.batches += 1;
         writes.points += inserted.rows;
         writes.values += inserted.values;
-        writes.points_full += inserted.full;
+        writes.points_full += inserted.dropped;
         self.writes.set(writes);
     }
 
@@ -441,36 +448,37 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Records that a WAL entry has been applied to the hot generation.
-    pub(crate) fn note_through(&self, wal_id: u64, sequence: u64) {
-        note_through(&mut self.hot_through.borrow_mut(), wal_id, sequence);
+    pub(crate) fn record_sequence(&self, wal_id: u64, sequence: u64) {
+        advance_sequence(&mut self.hot_sequences.borrow_mut(), wal_id, sequence);
     }
 
     /// Records that a delete has been applied. The hot generation also tracks its version, because WAL replay
     /// can repeat the delete until that generation is snapshotted.
-    pub(crate) fn note_delete(&self, wal_id: u64, sequence: u64, version: Option<Version>) {
-        self.note_through(wal_id, sequence);
-        if let Some(version) = version.filter(|_| self.keeps_versions()) {
+    pub(crate) fn record_delete(&self, wal_id: u64, sequence: u64, version: Option<Version>) {
+        self.record_sequence(wal_id, sequence);
+        if let Some(version) = version.filter(|_| self.tracks_versions()) {
             self.cache.borrow().hot.borrow_mut().expect_version(version);
         }
     }
 
     /// Returns whether there are rows or applied WAL entries that the manifest does not cover.
     pub(crate) fn needs_snapshot(&self) -> bool {
-        self.cache.borrow().sealed.is_some() || !self.hot_through.borrow().is_empty()
+        self.cache.borrow().sealed.is_some() || !self.hot_sequences.borrow().is_empty()
     }
 
     /// Returns whether any cached rows are durable only in another core's WAL.
-    pub(crate) fn has_rows_of_other_wals(&self, own: u64) -> bool {
-        let is_other =
-            |marks: &RefCell<Vec<(u64, u64)>>| marks.borrow().iter().any(|(wal_id, _)| *wal_id != own);
-        is_other(&self.hot_through) || is_other(&self.sealed_through)
+    pub(crate) fn has_rows_of_other_wals(&self, own_wal_id: u64) -> bool {
+        let is_other = |sequences: &RefCell<Vec<(u64, u64)>>| {
+            sequences.borrow().iter().any(|(wal_id, _)| *wal_id != own_wal_id)
+        };
+        is_other(&self.hot_sequences) || is_other(&self.sealed_sequences)
     }
 
     /// Seals the hot generation and starts a new one, unless a sealed generation already exists. The sealed
     /// generation accepts no more rows. `partial_record` is attributed to the new generation.
-    pub(crate) fn seal(&self, unfinished: Option<Unfinished>) {
-        self.begin_generation(unfinished);
-        self.seam.set(None);
+    pub(crate) fn seal(&self, partial_record: Option<PartialRecord>) {
+        self.begin_generation(partial_record);
+        self.late_window.set(None);
     }
 
     /// Seals like [`seal`](Self::seal), but if recent batches arrived late, the sealed generation briefly
@@ -480,68 +488,68 @@ impl<D: Disk> Shard<D> {
     /// the next file, compaction would have to re-encode the overlapping blocks of both files.
     ///
     /// The WAL entries of late rows are attributed to the new generation, which holds their other rows.
-    pub(crate) fn seal_but_for_late(&self, unfinished: Option<Unfinished>) {
-        self.put_held();
+    pub(crate) fn seal_with_late_window(&self, partial_record: Option<PartialRecord>) {
+        self.flush_reorder_buffer();
         let newest = self.cache.borrow().hot.borrow().time_range().end.saturating_sub(1);
-        if self.begin_generation(unfinished) && self.late.get() != 0 {
-            self.seam.set(Some(Seam { time: newest, batches: SEAM_BATCHES }));
+        if self.begin_generation(partial_record) && self.late_history.get() != 0 {
+            self.late_window.set(Some(LateWindow { time: newest, batches: LATE_WINDOW_BATCHES }));
         }
     }
 
     /// Returns whether the sealed generation still accepts late rows.
-    pub(crate) fn takes_late(&self) -> bool {
-        self.seam.get().is_some()
+    pub(crate) fn accepts_late_rows(&self) -> bool {
+        self.late_window.get().is_some()
     }
 
     /// Seals the hot generation and starts a new one. Returns false if a sealed generation already exists.
-    fn begin_generation(&self, unfinished: Option<Unfinished>) -> bool {
-        self.put_held();
+    fn begin_generation(&self, partial_record: Option<PartialRecord>) -> bool {
+        self.flush_reorder_buffer();
         let mut cache = self.cache.borrow_mut();
         if cache.sealed.is_some() {
             return false;
         }
         cache.sealed = Some(std::mem::take(&mut cache.hot));
-        let mut sealed = std::mem::take(&mut *self.hot_through.borrow_mut());
-        if let Some(Unfinished { wal_id, sequence, version_min }) = unfinished
-            && let Some((_, through)) = sealed.iter_mut().find(|mark| **mark == (wal_id, sequence))
+        let mut sealed = std::mem::take(&mut *self.hot_sequences.borrow_mut());
+        if let Some(PartialRecord { wal_id, sequence, version_min }) = partial_record
+            && let Some((_, last_sequence)) = sealed.iter_mut().find(|entry| **entry == (wal_id, sequence))
         {
-            *through = sequence - 1;
-            self.note_through(wal_id, sequence);
-            if let Some(version) = version_min.filter(|_| self.keeps_versions()) {
+            *last_sequence = sequence - 1;
+            self.record_sequence(wal_id, sequence);
+            if let Some(version) = version_min.filter(|_| self.tracks_versions()) {
                 cache.hot.borrow_mut().expect_version(version);
             }
         }
-        *self.sealed_through.borrow_mut() = sealed;
+        *self.sealed_sequences.borrow_mut() = sealed;
         true
     }
 
     /// Returns the last sequence number that the sealed generation contains for each WAL ID.
-    pub(crate) fn sealed_through(&self) -> Vec<(u64, u64)> {
-        self.sealed_through.borrow().clone()
+    pub(crate) fn sealed_sequences(&self) -> Vec<(u64, u64)> {
+        self.sealed_sequences.borrow().clone()
     }
 
     /// Returns whether the in-memory file set differs from the on-disk manifest.
-    pub(crate) fn is_ahead(&self) -> bool {
-        self.is_ahead.get()
+    pub(crate) fn is_manifest_dirty(&self) -> bool {
+        self.is_manifest_dirty.get()
     }
 
     /// Replaces the in-memory file set without writing the manifest, for example to apply or roll back
     /// tombstones.
-    pub(crate) fn go_ahead(&self, set: FileSet<D>, is_ahead: bool) {
-        if is_ahead {
-            self.forget_met();
+    pub(crate) fn set_files(&self, set: FileSet<D>, is_dirty: bool) {
+        if is_dirty {
+            self.reset_seen();
         }
         *self.files.borrow_mut() = Some(set);
-        self.is_ahead.set(is_ahead);
+        self.is_manifest_dirty.set(is_dirty);
     }
 
     /// Installs the file set of a newly committed manifest. If `is_snapshotted` is set, the files contain the
     /// sealed generation, which is then dropped.
-    pub(crate) fn switch(&self, set: FileSet<D>, is_snapshotted: bool) {
-        self.put_held();
-        self.go_ahead(set, false);
+    pub(crate) fn install_committed(&self, set: FileSet<D>, is_snapshotted: bool) {
+        self.flush_reorder_buffer();
+        self.set_files(set, false);
         if is_snapshotted {
-            self.sealed_through.borrow_mut().clear();
+            self.sealed_sequences.borrow_mut().clear();
             let mut cache = self.cache.borrow_mut();
             cache.sealed = None;
             shrink_index(&mut cache);
@@ -550,10 +558,10 @@ impl<D: Disk> Shard<D> {
 }
 
 /// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.
-pub(crate) fn note_through(marks: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
-    match marks.iter_mut().find(|(id, _)| *id == wal_id) {
-        Some((_, known)) => *known = (*known).max(sequence),
-        None => marks.push((wal_id, sequence)),
+pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
+    match sequences.iter_mut().find(|(id, _)| *id == wal_id) {
+        Some((_, current)) => *current = (*current).max(sequence),
+        None => sequences.push((wal_id, sequence)),
     }
 }
 
@@ -563,8 +571,8 @@ fn shrink_index(cache: &mut CacheView) {
     let (live, all) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
     if live == 0 {
         // The same series will probably be written again, so size the new index for them.
-        let versions = cache.hot.borrow().versions_kept();
-        *cache = CacheView::expecting(all as usize);
+        let versions = cache.hot.borrow().tracked_versions();
+        *cache = CacheView::with_capacity(all as usize);
         if let Some((version, _)) = versions {
             cache.hot.borrow_mut().expect_version(version);
         }

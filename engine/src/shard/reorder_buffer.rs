@@ -12,113 +12,113 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::CacheView;
-use crate::cache::{Cache, Inserted, Places};
+use crate::cache::{BatchPositions, Cache, InsertCounts};
 use crate::model::Batch;
 
 /// Capacity in batches. A late batch can be moved ahead of at most this many others.
-const HELD_MAX: usize = 4;
+const BUFFERED_BATCHES_MAX: usize = 4;
 
 /// Larger batches are not buffered. A reader waits for the flush, which should take no longer than one large
 /// write.
-const HELD_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The number of batches that bypass the buffer after a read has flushed it, so that frequent queries rarely
 /// wait for a flush.
-const PAUSE: u32 = 64;
+const BYPASS_BATCHES: u32 = 64;
 
 /// A batch with the index positions of its series and shapes.
-pub(super) struct Placed {
+pub(super) struct ResolvedBatch {
     pub batch: Batch,
-    pub places: Places,
+    pub positions: BatchPositions,
 }
 
 /// Buffered batches, in the order in which they will enter the cache.
 #[derive(Default)]
 pub(super) struct ReorderBuffer {
-    batches: Vec<Placed>,
+    batches: Vec<ResolvedBatch>,
     /// The number of upcoming batches that bypass the buffer.
-    pause: u32,
+    bypass_remaining: u32,
 }
 
 impl ReorderBuffer {
     /// Returns the total size of the buffered batches.
     pub fn bytes(&self) -> u64 {
-        self.batches.iter().map(|held| held.batch.as_bytes().len() as u64).sum()
+        self.batches.iter().map(|buffered| buffered.batch.as_bytes().len() as u64).sum()
     }
 
     /// Returns the maximum buffered timestamp, or `i64::MIN` if the buffer is empty.
     pub fn time_max(&self) -> i64 {
-        self.batches.iter().map(|held| held.batch.times().1).max().unwrap_or(i64::MIN)
+        self.batches.iter().map(|buffered| buffered.batch.times().1).max().unwrap_or(i64::MIN)
     }
 
     /// Returns whether the batch may be acknowledged now and inserted into the cache later.
-    pub fn takes(&mut self, placed: &Placed, caches: &CacheView) -> bool {
-        if self.pause > 0 {
-            self.pause -= 1;
+    pub fn accepts(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
+        if self.bypass_remaining > 0 {
+            self.bypass_remaining -= 1;
             return false;
         }
-        let batches = || self.batches.iter().chain([placed]).map(|placed| &placed.batch);
-        let has_room = |cache: &Rc<RefCell<Cache>>| cache.borrow().has_room_for(batches());
-        let (first, last) = placed.batch.times();
+        let batches = || self.batches.iter().chain([resolved]).map(|resolved| &resolved.batch);
+        let has_capacity = |cache: &Rc<RefCell<Cache>>| cache.borrow().has_capacity_for(batches());
+        let (first, last) = resolved.batch.times();
         // A batch with a single timestamp has about one row per series, so reordering it gains little.
         first < last
-            && placed.batch.as_bytes().len() <= HELD_BYTES_MAX
-            && has_room(&caches.hot)
-            && caches.sealed.as_ref().is_none_or(has_room)
-            && caches.hot.borrow().knows(&placed.places)
+            && resolved.batch.as_bytes().len() <= BUFFERED_BATCH_BYTES_MAX
+            && has_capacity(&caches.hot)
+            && caches.sealed.as_ref().is_none_or(has_capacity)
+            && caches.hot.borrow().has_all_series_and_shapes(&resolved.positions)
     }
 
     /// Adds an accepted batch. If the buffer then exceeds its capacity, removes and returns the first batch.
-    pub fn add(&mut self, placed: Placed) -> Option<Placed> {
-        let later = self.batches.iter().rev().take_while(|held| placed.belongs_before(held)).count();
-        self.batches.insert(self.batches.len() - later, placed);
-        (self.batches.len() > HELD_MAX).then(|| self.batches.remove(0))
+    pub fn add(&mut self, resolved: ResolvedBatch) -> Option<ResolvedBatch> {
+        let later = self.batches.iter().rev().take_while(|buffered| resolved.can_precede(buffered)).count();
+        self.batches.insert(self.batches.len() - later, resolved);
+        (self.batches.len() > BUFFERED_BATCHES_MAX).then(|| self.batches.remove(0))
     }
 
     /// Removes and returns all batches.
-    pub fn take(&mut self) -> Vec<Placed> {
+    pub fn take(&mut self) -> Vec<ResolvedBatch> {
         std::mem::take(&mut self.batches)
     }
 
     /// Records a read. If the read forces a flush, the next batches bypass the buffer.
-    pub fn note_look(&mut self) {
+    pub fn record_read(&mut self) {
         if !self.batches.is_empty() {
-            self.pause = PAUSE;
+            self.bypass_remaining = BYPASS_BATCHES;
         }
     }
 }
 
-impl Placed {
+impl ResolvedBatch {
     /// Returns the counts that inserting the whole batch will produce.
-    pub fn inserted(&self) -> Inserted {
-        self.places.inserted(&self.batch)
+    pub fn inserted(&self) -> InsertCounts {
+        self.positions.insert_counts(&self.batch)
     }
 
     /// Returns whether this batch may be inserted before `buffered`, which arrived earlier.
     ///
     /// For the same series and timestamp, the last write must win. Every row must therefore be older than the
     /// first timestamp of `buffered`, or have that timestamp but belong to a different series.
-    fn belongs_before(&self, held: &Self) -> bool {
-        let ((_, last), (first, _)) = (self.batch.times(), held.batch.times());
-        last < first || last == first && !self.shares_series_with(held, first)
+    fn can_precede(&self, buffered: &Self) -> bool {
+        let ((_, last), (first, _)) = (self.batch.times(), buffered.batch.times());
+        last < first || last == first && !self.shares_series_with(buffered, first)
     }
 
     fn shares_series_with(&self, other: &Self, time: i64) -> bool {
         // Series positions are dense, so a bitmap costs about a tenth as much as a set.
-        let mut theirs: Vec<u64> = Vec::new();
+        let mut other_series: Vec<u64> = Vec::new();
         for series in other.series_at(time) {
             let word = series / 64;
-            theirs.resize(theirs.len().max(word + 1), 0);
-            theirs[word] |= 1 << (series % 64);
+            other_series.resize(other_series.len().max(word + 1), 0);
+            other_series[word] |= 1 << (series % 64);
         }
-        let is_theirs =
-            |series: usize| theirs.get(series / 64).is_some_and(|word| word >> (series % 64) & 1 == 1);
-        self.series_at(time).any(is_theirs)
+        let is_in_other =
+            |series: usize| other_series.get(series / 64).is_some_and(|word| word >> (series % 64) & 1 == 1);
+        self.series_at(time).any(is_in_other)
     }
 
     fn series_at(&self, time: i64) -> impl Iterator<Item = usize> {
         let rows = self.batch.rows().filter(move |row| row.timestamp == time);
-        rows.map(|row| self.places.of_series(row.series) as usize)
+        rows.map(|row| self.positions.series_position(row.series) as usize)
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::Shard;
-    use crate::cache::Part;
+    use crate::cache::ReadSelection;
     use crate::disk::sim::SimDisk;
     use crate::model::batch::put_value;
     use crate::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, Value};
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_ended_after_a_later_one_enters_the_cache_before_it() {
+    fn late_batches_enter_the_cache_in_time_order() {
         const ROWS: i64 = 1_000;
         let shard = shard();
         let write = |nth: i64| {
@@ -166,12 +166,12 @@ mod tests {
         shard.seal(None);
         assert_eq!([2, 3, 5, 4, 9, 8, 7, 6].map(write), [ROWS; 8]);
         let cache = shard.cache();
-        assert!(!cache.hot.borrow().is_long_to_order(0));
+        assert!(!cache.hot.borrow().needs_incremental_sort(0));
         assert_eq!(cache.row_count(0) as i64, 10 * ROWS);
     }
 
     #[test]
-    fn what_is_held_back_is_counted_as_memory_and_seen_by_whoever_looks() {
+    fn buffered_batches_count_as_memory_and_are_readable() {
         let shard = shard();
         for time in [20, 10, 30, 50] {
             shard.insert_in_order(batch([(0, time, 1), (0, time + 1, 2)]), 0, 1);
@@ -184,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_one_moment_are_neither_late_nor_held_back() {
+    fn single_timestamp_batches_are_not_late_or_buffered() {
         let shard = shard();
         let write = |rows: &[(u8, i64, i64)]| {
             shard.insert_in_order(batch(rows.iter().copied()), 0, 1);
             shard.cache.borrow().size().rows
         };
-        assert_eq!((write(&[(0, 5, 1)]), write(&[(1, 5, 1)]), shard.late.get()), (1, 2, 0));
+        assert_eq!((write(&[(0, 5, 1)]), write(&[(1, 5, 1)]), shard.late_history.get()), (1, 2, 0));
         // After a late batch, batches with several timestamps are buffered.
         assert_eq!((write(&[(0, 4, 1)]), write(&[(0, 6, 1)]), write(&[(0, 7, 1), (0, 8, 1)])), (3, 4, 4));
     }
@@ -233,7 +233,7 @@ mod tests {
             }
             let (plain, ordered) = (plain.cache(), ordered.cache());
             for position in 0..4 {
-                let read = |cache: &super::super::CacheView| cache.read_at_once(position, Part::ALL);
+                let read = |cache: &super::super::CacheView| cache.read_sync(position, ReadSelection::ALL);
                 prop_assert!(read(&ordered) == read(&plain), "series {position}");
             }
         }

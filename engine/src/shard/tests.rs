@@ -3,11 +3,11 @@
 use futures_lite::future::{block_on, poll_once};
 
 use super::*;
-use crate::cache::{Cache, Part};
+use crate::cache::{Cache, ReadSelection};
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, TimeRange, Value};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = i64>, sign: i64) {
     let (key, mut builder) = (SeriesKey::build(b"m", &[]), BatchBuilder::new());
@@ -34,25 +34,25 @@ fn view() -> CacheView {
 }
 
 #[test]
-fn rows_out_of_order_are_read_with_others_in_between_as_they_were_at_the_beginning() {
+fn yielding_read_ignores_concurrent_changes() {
     let view = view();
-    let some = TimeRange::new(1_000, 58_000);
-    for (time, wanted) in [(TimeRange::ALL, None), (some, None), (some, Some([b"b".to_vec()]))] {
+    let subrange = TimeRange::new(1_000, 58_000);
+    for (time, wanted) in [(TimeRange::ALL, None), (subrange, None), (subrange, Some([b"b".to_vec()]))] {
         let wanted = wanted.as_ref().map(|wanted| wanted.as_slice());
-        let expected = view.read_at_once(0, Part::of(time, wanted)).expect("there are rows");
-        let pace = Pace::new();
-        let mut reading = Box::pin(view.read(0, Part::of(time, wanted), &pace));
-        let (mut gave_way, mut read) = (0, None);
+        let expected = view.read_sync(0, ReadSelection::new(time, wanted)).expect("there are rows");
+        let pace = YieldBudget::new();
+        let mut reading = Box::pin(view.read(0, ReadSelection::new(time, wanted), &pace));
+        let (mut polls, mut read) = (0, None);
         while read.is_none() {
             read = block_on(poll_once(&mut reading));
-            gave_way += 1;
-            if gave_way == 3 {
+            polls += 1;
+            if polls == 3 {
                 insert(&view, &view.hot, 1..50_000, 7);
                 view.hot.borrow_mut().delete(&view.index.borrow(), 0, TimeRange::ALL, None);
                 insert(&view, &view.hot, (0..20_000).map(|row| 40_000 + row * 7_919 % 20_011), -1);
             }
         }
-        assert!(gave_way > 10, "only {gave_way} polls");
+        assert!(polls > 10, "only {polls} polls");
         let mut read = read.flatten().expect("there are rows");
         // The field order depends on the read path.
         if read.fields != expected.fields {
@@ -64,15 +64,15 @@ fn rows_out_of_order_are_read_with_others_in_between_as_they_were_at_the_beginni
 }
 
 #[test]
-fn few_rows_out_of_order_are_read_at_once() {
+fn small_unsorted_read_does_not_yield() {
     let view = CacheView::new();
     insert(&view, &view.hot, (0..1_000).rev(), 1);
-    let read = block_on(poll_once(view.read(0, Part::ALL, &Pace::new())));
+    let read = block_on(poll_once(view.read(0, ReadSelection::ALL, &YieldBudget::new())));
     assert_eq!(read.flatten().map(|rows| rows.len()), Some(1_000));
 }
 
 #[test]
-fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
+fn series_and_fields_are_new_once_and_again_after_delete() {
     let shard: Shard<SimDisk> = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
     let is_new = |tag: &[u8], field: &[u8]| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", tag)]), BatchBuilder::new());
@@ -93,7 +93,7 @@ fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
 
     let (cache, all) = (shard.cache(), TimeRange::ALL);
     cache.delete(0, all, None);
-    shard.forget_met();
+    shard.reset_seen();
     assert!(is_new(b"a", b"f"), "a deleted series must count as new");
     assert!(!is_new(b"a", b"f"));
     assert!(is_new(b"b", b"f"), "a delete must reset all series");
@@ -112,6 +112,6 @@ fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
     shard.insert(&row_at(1), 0, 2);
     shard.insert(&row_at(2), 0, 3);
     cache.delete(2, TimeRange::new(0, 2), None);
-    let entered = cache.hot.borrow_mut().take_entered();
+    let entered = cache.hot.borrow_mut().take_first_seen();
     assert_eq!((cache.row_count(2), entered.series.len()), (1, 0));
 }

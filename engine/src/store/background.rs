@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::versions::floor_of;
+use super::versions::version_floor;
 use super::{Step, Store};
 use crate::codec::Temperature;
 use crate::compact::manifest::{FileEntry, Manifest};
@@ -23,10 +23,10 @@ use crate::tsm::FileMeta;
 /// Time until the next step when no work is scheduled.
 const IDLE_NS: u64 = 60 * 1_000_000_000;
 /// A WAL with no live entries releases its disk space after this long without writes.
-const WAL_REST_NS: u64 = 10 * 1_000_000_000;
+const WAL_IDLE_NS: u64 = 10 * 1_000_000_000;
 /// When the live WAL exceeds this fraction of its limit, the shard that pins its oldest segment is
 /// snapshotted.
-const WAL_PART_MAX: (u64, u64) = (3, 4);
+const WAL_SNAPSHOT_FRACTION: (u64, u64) = (3, 4);
 
 /// Below this many rows per series, the caches count as sparse and snapshots are delayed. The fixed cost of a
 /// block equals that of a few hundred rows, and is paid both when writing and when compacting it.
@@ -35,7 +35,7 @@ const SPARSE_ROWS: u64 = 512;
 const SPARSE_FACTOR: u64 = 4;
 
 /// A compaction in progress.
-pub(super) struct Running<D: Disk> {
+pub(super) struct RunningCompaction<D: Disk> {
     pub shard: Rc<Shard<D>>,
     pub merge: Merge<D>,
     /// Total size of the input files.
@@ -45,7 +45,7 @@ pub(super) struct Running<D: Disk> {
     id: u64,
     level: u8,
     /// The range of row versions that the output omits.
-    settled: Range<Version>,
+    omitted_versions: Range<Version>,
 }
 
 impl<D: Disk> Store<D> {
@@ -58,40 +58,40 @@ impl<D: Disk> Store<D> {
         }
         self.0.background_seen.set(self.0.background.count());
         // Leave the caches and files alone. The WAL has everything that the next startup needs.
-        if self.refusal().is_some() {
+        if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
         }
-        self.watch(self.step(now_ns, budget).await)
+        self.stop_on_write_error(self.step(now_ns, budget).await)
     }
 
     async fn step(&self, now_ns: u64, budget: u64) -> Result<Step> {
         let inner = &*self.0;
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
-        self.placed().await?;
-        let _inside = inner.structure.enter().await;
-        self.forget_outgoing(now_ns);
+        self.wait_for_backlog().await?;
+        let _guard = inner.structure_lock.lock().await;
+        self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
-        if let Some(shard) = self.pressing() {
-            shard.seal_but_for_late(self.unfinished());
-            if !self.waits_for_more(&shard) {
+        if let Some(shard) = self.shard_to_snapshot() {
+            shard.seal_with_late_window(self.partly_applied_record());
+            if !self.should_delay_snapshot(&shard) {
                 let bytes = shard.charged.get().row_bytes;
                 self.snapshot(&shard).await?;
                 shard.spilled_bytes.set(shard.spilled_bytes.get() + bytes);
                 return Ok(Step::More);
             }
         }
-        if let Some(shard) = self.gone_cold(now_ns) {
-            match self.combines(&shard) {
-                true => self.combine(&shard).await?,
+        if let Some(shard) = self.coldest_shard(now_ns) {
+            match self.should_compact_cache(&shard) {
+                true => self.compact_cache(&shard).await?,
                 false => self.snapshot(&shard).await?,
             }
             shard.spilled_bytes.set(0);
             return Ok(Step::More);
         }
-        if self.merge_step(budget).await? || self.start_merge(now_ns).await? {
+        if self.compaction_step(budget).await? || self.start_compaction(now_ns).await? {
             return Ok(Step::More);
         }
-        if self.rest_wal(now_ns).await? {
+        if self.release_idle_wal(now_ns).await? {
             return Ok(Step::More);
         }
         if self.scrub(now_ns).await {
@@ -101,8 +101,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the running compaction's shard, bytes read so far, and total input bytes.
-    pub fn merge_progress(&self) -> Option<(ShardId, u64, u64)> {
-        let running = self.0.running.borrow();
+    pub fn compaction_progress(&self) -> Option<(ShardId, u64, u64)> {
+        let running = self.0.compaction.borrow();
         running
             .as_ref()
             .map(|running| (running.shard.id, running.merge.counts.bytes_read, running.bytes_total))
@@ -110,19 +110,19 @@ impl<D: Disk> Store<D> {
 
     /// Releases the disk space of an idle WAL. Returns false if it is too early or there is nothing to
     /// release.
-    async fn rest_wal(&self, now_ns: u64) -> Result<bool> {
+    async fn release_idle_wal(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         if inner.wal_written_at_ns.get() == 0 {
             // The WAL was last written before the restart, so start the idle timer now.
             inner.wal_written_at_ns.set(now_ns);
         }
-        let Some(wal) = inner.wal.get().filter(|wal| wal.can_rest()) else { return Ok(false) };
-        if now_ns < inner.wal_written_at_ns.get().saturating_add(WAL_REST_NS) {
+        let Some(wal) = inner.wal.get().filter(|wal| wal.can_reclaim_space()) else { return Ok(false) };
+        if now_ns < inner.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS) {
             return Ok(false);
         }
         // Avoid an immediate retry if this fails.
         inner.wal_written_at_ns.set(now_ns);
-        match wal.rest().await {
+        match wal.reclaim_space().await {
             Ok(()) | Err(Error::DiskFull { .. }) => Ok(true),
             Err(error) if error.is_failed_removal() => self.retry_removal(error).map(|()| true),
             Err(error) => Err(error),
@@ -137,7 +137,7 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether memory use or the WAL size requires a snapshot.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        self.0.cached.get().row_bytes >= self.cached_bytes_max() || self.is_room_scarce()
+        self.0.cached.get().row_bytes >= self.cached_bytes_max() || self.is_under_pressure()
     }
 
     /// Returns the total size of cached rows at which a snapshot is due.
@@ -145,47 +145,49 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let cached = inner.cached.get();
         let is_sparse = cached.rows < SPARSE_ROWS * cached.series;
-        let wanted =
+        let threshold =
             inner.options.cache_snapshot_bytes.saturating_mul(if is_sparse { SPARSE_FACTOR } else { 1 });
-        wanted.min(inner.pools.write.max() / 2).max(1)
+        threshold.min(inner.pools.write.max() / 2).max(1)
     }
 
     /// Returns whether a snapshot is needed regardless of the number of cached rows, because writes are
     /// blocked or the index pool or WAL is nearly full.
-    fn is_room_scarce(&self) -> bool {
+    fn is_under_pressure(&self) -> bool {
         let inner = &*self.0;
-        inner.room_wanted.get() > 0
+        inner.capacity_waiters.get() > 0
             || inner.pools.index.used() >= inner.pools.index.max() / 4 * 3
             || inner.wal.get().is_some_and(|wal| {
-                wal.live_bytes() > wal.live_bytes_max() / WAL_PART_MAX.1 * WAL_PART_MAX.0
-                    && wal.laggard().is_some()
+                wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0
+                    && wal.oldest_unsnapshotted().is_some()
             })
     }
 
     /// Returns whether to delay the snapshot of a sealed generation by a few batches, so that it can include
     /// late rows or omit row versions.
-    fn waits_for_more(&self, shard: &Shard<D>) -> bool {
+    fn should_delay_snapshot(&self, shard: &Shard<D>) -> bool {
         let (bytes, bytes_max) = (self.0.cached.get().row_bytes, self.cached_bytes_max());
-        let waits_for_late = shard.takes_late() && bytes < bytes_max.saturating_add(bytes_max / 8);
-        !self.is_room_scarce() && (waits_for_late || self.waits_for_mark(shard, bytes, bytes_max))
+        let waits_for_late = shard.accepts_late_rows() && bytes < bytes_max.saturating_add(bytes_max / 8);
+        !self.is_under_pressure()
+            && (waits_for_late || self.should_wait_for_watermark(shard, bytes, bytes_max))
     }
 
     /// Returns the shard to snapshot if memory use or the WAL size requires a snapshot.
-    fn pressing(&self) -> Option<Rc<Shard<D>>> {
+    fn shard_to_snapshot(&self) -> Option<Rc<Shard<D>>> {
         if !self.is_snapshot_due() {
             return None;
         }
         let inner = &*self.0;
         let shards = inner.shards.borrow();
-        let laggard = inner.wal.get().and_then(|wal| {
-            let is_long = wal.live_bytes() > wal.live_bytes_max() / WAL_PART_MAX.1 * WAL_PART_MAX.0;
-            wal.laggard().filter(|_| is_long)
+        let pinning_shard = inner.wal.get().and_then(|wal| {
+            let is_long =
+                wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0;
+            wal.oldest_unsnapshotted().filter(|_| is_long)
         });
-        if let Some(shard) = laggard.and_then(|(shard, _)| shards.get(&shard)) {
+        if let Some(shard) = pinning_shard.and_then(|(shard, _)| shards.get(&shard)) {
             return Some(shard.clone());
         }
-        let waiting = shards.values().filter(|shard| shard.needs_snapshot());
-        waiting.max_by_key(|shard| shard.charged.get()).cloned()
+        let candidates = shards.values().filter(|shard| shard.needs_snapshot());
+        candidates.max_by_key(|shard| shard.charged.get()).cloned()
     }
 
     /// Writes a shard's cache to a level-1 file. The caller must hold `structure_lock`.
@@ -193,18 +195,19 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         if set.files.is_empty() {
-            inner.disk.create_dir_all(&shard.folder).await?;
+            inner.disk.create_dir_all(&shard.dir).await?;
         }
-        shard.seal(self.unfinished());
+        shard.seal(self.partly_applied_record());
         let cache = shard.cache();
         let mut manifest = (*set.manifest).clone();
         let id = self.next_id(shard, &mut manifest);
-        let settled = floor_of(&set.manifest.files)..self.settled(shard, false);
+        let settled = version_floor(&set.manifest.files)..self.settled_version(shard, false);
         let meta = match cache.sealed() {
             Some(sealed) if !sealed.borrow().is_empty() => {
                 let (index, blocks, pool) = (cache.index(), &inner.block_cache, &inner.pools.compaction);
                 let path = shard.path(id);
-                write_snapshot(&inner.disk, &path, index, sealed, blocks, pool, &settled, &inner.pace).await?
+                write_snapshot(&inner.disk, &path, index, sealed, blocks, pool, &settled, &inner.yield_budget)
+                    .await?
             }
             _ => None,
         };
@@ -213,30 +216,30 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         if let Some(meta) = &meta {
-            manifest.files.push(entry_of(id, LEVEL_SNAPSHOT, meta, &settled));
+            manifest.files.push(manifest_entry(id, LEVEL_SNAPSHOT, meta, &settled));
         }
-        self.note_settled(&mut manifest, settled.end);
-        for (wal_id, sequence) in shard.sealed_through() {
+        self.record_settled(&mut manifest, settled.end);
+        for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
-        self.forget_deletes(shard, &mut manifest);
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.folder, &inner.block_cache)?;
-        shard.prepare(&next, &set).await;
-        next.manifest.switch(&inner.disk, &shard.folder).await?;
-        self.snapshotted(shard, next, meta).await
+        self.prune_tombstones(shard, &mut manifest);
+        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
+        shard.preopen_files(&next, &set).await;
+        next.manifest.commit(&inner.disk, &shard.dir).await?;
+        self.finish_snapshot(shard, next, meta).await
     }
 
     /// Releases the sealed generation and its WAL entries once the manifest lists files that contain all of
     /// its rows. `meta` describes the new file.
-    pub(super) async fn snapshotted(
+    pub(super) async fn finish_snapshot(
         &self,
         shard: &Rc<Shard<D>>,
         files: FileSet<D>,
         meta: Option<FileMeta>,
     ) -> Result<()> {
         let inner = &*self.0;
-        let through = shard.sealed_through();
-        shard.switch(files, true);
+        let through = shard.sealed_sequences();
+        shard.install_committed(files, true);
         shard.wants_plan.set(true);
         if shard.is_dropped.get() {
             return Ok(());
@@ -244,44 +247,44 @@ impl<D: Disk> Store<D> {
         self.charge(shard);
         let own = through.iter().find(|(wal_id, _)| *wal_id == inner.options.wal_id);
         if let (Some(wal), Some((_, sequence))) = (inner.wal.get(), own) {
-            wal.snapshotted(shard.id, *sequence);
+            wal.mark_snapshotted(shard.id, *sequence);
         }
         let mut stats = inner.stats.borrow_mut();
         stats.snapshots += 1;
         stats.snapshot_rows += meta.map_or(0, |meta| meta.rows);
         stats.snapshot_bytes += meta.map_or(0, |meta| meta.bytes);
         drop(stats);
-        inner.room.raise();
+        inner.capacity_freed.raise();
         Ok(())
     }
 
     /// Allocates the shard's next file ID, skipping the ID that a running compaction is writing.
     pub(super) fn next_id(&self, shard: &Shard<D>, manifest: &mut Manifest) -> u64 {
-        let running = self.0.running.borrow();
-        let taken =
+        let running = self.0.compaction.borrow();
+        let reserved =
             running.as_ref().filter(|running| running.shard.id == shard.id).map_or(0, |running| running.id);
-        let id = manifest.next_file.max(taken + 1);
+        let id = manifest.next_file.max(reserved + 1);
         manifest.next_file = id + 1;
         id
     }
 
     /// Advances the running compaction. Returns false if there is none.
-    async fn merge_step(&self, budget: u64) -> Result<bool> {
+    async fn compaction_step(&self, budget: u64) -> Result<bool> {
         let inner = &*self.0;
-        let running = inner.running.borrow_mut().take();
+        let running = inner.compaction.borrow_mut().take();
         let Some(mut running) = running else { return Ok(false) };
-        inner.is_merging.set(true);
-        let stepped = running.merge.step(budget, &inner.pace).await;
-        inner.is_merging.set(false);
+        inner.is_compacting.set(true);
+        let stepped = running.merge.step(budget, &inner.yield_budget).await;
+        inner.is_compacting.set(false);
         match stepped {
             Ok(true) => {
-                *inner.running.borrow_mut() = Some(running);
+                *inner.compaction.borrow_mut() = Some(running);
                 Ok(true)
             }
             Ok(false) => {
                 let files_max = &running.shard.merge_files_max;
                 files_max.set((files_max.get() * 2).min(COMPACTION_FILES_MAX));
-                self.finish_merge(running).await.map(|()| true)
+                self.finish_compaction(running).await.map(|()| true)
             }
             Err(Error::Full { .. }) => {
                 // Retry with fewer files. Three files always fit in the pool.
@@ -300,9 +303,9 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    async fn finish_merge(&self, running: Running<D>) -> Result<()> {
+    async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
-        let Running { shard, merge, inputs, id, level, settled, .. } = running;
+        let RunningCompaction { shard, merge, inputs, id, level, omitted_versions: settled, .. } = running;
         let (meta, counts) = merge.finish().await?;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*set.manifest).clone();
@@ -310,13 +313,13 @@ impl<D: Disk> Store<D> {
         let at = manifest.files.iter().position(|file| inputs.contains(&file.id)).unwrap_or(0);
         manifest.files.retain(|file| !inputs.contains(&file.id));
         if let Some(meta) = &meta {
-            manifest.files.insert(at, entry_of(id, level, meta, &settled));
+            manifest.files.insert(at, manifest_entry(id, level, meta, &settled));
         }
-        self.note_settled(&mut manifest, settled.end);
+        self.record_settled(&mut manifest, settled.end);
         for (_, files) in &mut manifest.tombstones {
             files.retain(|file| !inputs.contains(file));
         }
-        self.forget_deletes(&shard, &mut manifest);
+        self.prune_tombstones(&shard, &mut manifest);
         self.replace_files(&shard, &set, manifest).await?;
         let mut stats = inner.stats.borrow_mut();
         stats.compactions += 1;
@@ -336,9 +339,9 @@ impl<D: Disk> Store<D> {
         manifest: Manifest,
     ) -> Result<()> {
         let inner = &*self.0;
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.folder, &inner.block_cache)?;
-        shard.prepare(&next, set).await;
-        next.manifest.switch(&inner.disk, &shard.folder).await?;
+        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
+        shard.preopen_files(&next, set).await;
+        next.manifest.commit(&inner.disk, &shard.dir).await?;
         let mut replaced = inner.replaced.borrow_mut();
         for file in set.files.iter() {
             if !next.manifest.files.iter().any(|entry| entry.id == file.entry.id) {
@@ -346,32 +349,32 @@ impl<D: Disk> Store<D> {
             }
         }
         drop(replaced);
-        shard.switch(next, false);
+        shard.install_committed(next, false);
         Ok(())
     }
 
     /// Starts a compaction of the first shard that needs one. Returns false if none does.
-    async fn start_merge(&self, now_ns: u64) -> Result<bool> {
+    async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
-        let mut wanting: Vec<_> =
+        let mut candidates: Vec<_> =
             inner.shards.borrow().values().filter(|shard| shard.wants_plan.get()).cloned().collect();
-        wanting.sort_by_key(|shard| shard.id);
-        for shard in wanting {
+        candidates.sort_by_key(|shard| shard.id);
+        for shard in candidates {
             let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
             if shard.written_at_ns.get() == 0 {
                 shard.written_at_ns.set(now_ns);
             }
             let facts = self.shard_facts(&shard, &set, now_ns);
-            let settled = self.settled(&shard, true);
-            let Some(plan) = plan(&set.facts(settled), facts) else {
+            let settled = self.settled_version(&shard, true);
+            let Some(plan) = plan(&set.summaries(settled), facts) else {
                 let mut manifest = (*set.manifest).clone();
-                if self.forget_deletes(&shard, &mut manifest) {
+                if self.prune_tombstones(&shard, &mut manifest) {
                     self.replace_files(&shard, &set, manifest).await?;
                     return Ok(true);
                 }
                 // Stop planning for this shard if more idle time cannot make its files eligible.
-                let is_settled = set.files.len() <= 1 && facts.is_cold || facts.is_overdue;
-                shard.wants_plan.set(!is_settled);
+                let is_done = set.files.len() <= 1 && facts.is_cold || facts.is_overdue;
+                shard.wants_plan.set(!is_done);
                 continue;
             };
             self.start_plan(&shard, &set, plan).await?;
@@ -384,7 +387,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let files = &set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
-        let settled = self.settled_for_merge(shard, set, plan);
+        let settled = self.omittable_versions(shard, set, plan);
         let is_masked =
             inputs.iter().any(|id| set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
                 || files.iter().any(|file| file.entry.has_versions_before(settled.end));
@@ -417,14 +420,14 @@ impl<D: Disk> Store<D> {
             shard.wants_plan.set(false);
             inner.stats.borrow_mut().compaction_errors += 1;
         })?;
-        *inner.running.borrow_mut() = Some(Running {
+        *inner.compaction.borrow_mut() = Some(RunningCompaction {
             shard: shard.clone(),
             merge,
             bytes_total,
             inputs,
             id,
             level: plan.level,
-            settled,
+            omitted_versions: settled,
         });
         Ok(())
     }
@@ -432,15 +435,15 @@ impl<D: Disk> Store<D> {
     /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.
     fn next_due(&self, now_ns: u64) -> u64 {
         let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold(now_ns).unwrap_or(u64::MAX));
-        if self.0.wal.get().is_some_and(|wal| wal.can_rest()) {
-            due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_REST_NS));
+        if self.0.wal.get().is_some_and(|wal| wal.can_reclaim_space()) {
+            due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
         }
         self.scrub_due().into_iter().chain(self.removal_due(now_ns)).fold(due, u64::min).max(now_ns + 1)
     }
 }
 
 /// Builds the manifest entry for a new file that omits the row versions in `settled`.
-pub(super) fn entry_of(id: u64, level: u8, meta: &FileMeta, settled: &Range<Version>) -> FileEntry {
+pub(super) fn manifest_entry(id: u64, level: u8, meta: &FileMeta, settled: &Range<Version>) -> FileEntry {
     let min = if meta.version_min < settled.start { meta.version_min } else { settled.end };
     let max = if meta.version_max < settled.end { settled.start } else { meta.version_max };
     FileEntry {

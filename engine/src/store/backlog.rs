@@ -15,156 +15,156 @@ use std::ops::RangeInclusive;
 use futures_lite::future::yield_now;
 
 use super::{Placement, ShardWrite, Store};
-use crate::cache::Inserted;
+use crate::cache::InsertCounts;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::BACKLOG_BYTES_MAX;
 use crate::model::ShardRef;
-use crate::wal::{WalReplay, folder};
+use crate::wal::{WalReplay, dir};
 
 /// Deferred writes may use the write pool's size divided by this.
-const POOL_PART: u64 = 4;
+const POOL_DIVISOR: u64 = 4;
 
 /// Summarizes the entries in this core's WAL that are not yet in TSM files.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct UnflushedEntries {
     /// The first and last sequence numbers that have such an entry.
     sequences: Option<RangeInclusive<u64>>,
     /// Number of records read from the start of `sequences` onward. `records` counts only those within
     /// `sequences`.
-    records_since: u64,
+    records_since_first: u64,
     records: u64,
     bytes: u64,
     /// True if any of the entries is not a write.
-    pub has_others: bool,
+    pub has_non_writes: bool,
 }
 
 /// A durable write that is waiting to be applied to the cache.
-struct Waiting {
+struct DeferredWrite {
     write: ShardWrite,
     sequence: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Backlog {
-    found: Found,
+    unflushed: UnflushedEntries,
     /// True until the backlog has been drained.
-    is_open: bool,
-    waiting: VecDeque<Waiting>,
+    is_pending: bool,
+    waiting: VecDeque<DeferredWrite>,
     waiting_bytes: u64,
     /// The error that prevented the WAL entries from being applied.
     failed: Option<Error>,
 }
 
-impl Found {
+impl UnflushedEntries {
     /// Counts a record. Call this before adding the record's entries.
     pub fn begin_record(&mut self) {
-        self.records_since += u64::from(self.sequences.is_some());
+        self.records_since_first += u64::from(self.sequences.is_some());
     }
 
     /// Adds an entry of `bytes` bytes.
-    pub fn note(&mut self, sequence: u64, bytes: usize) {
+    pub fn add_entry(&mut self, sequence: u64, bytes: usize) {
         let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
         self.sequences = Some(first..=sequence);
-        self.records_since = self.records_since.max(1);
-        self.records = self.records_since;
+        self.records_since_first = self.records_since_first.max(1);
+        self.records = self.records_since_first;
         self.bytes += bytes as u64;
     }
 
-    fn forget(&mut self, bytes: usize) {
+    fn remove_entry(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes as u64);
     }
 }
 
 impl Backlog {
     /// Returns whether any entries or writes are waiting to be applied.
-    pub fn is_open(&self) -> bool {
-        self.is_open
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
     }
 
     /// Returns the bytes waiting to be applied, both in the WAL and in memory.
     pub fn bytes(&self) -> u64 {
-        self.found.bytes + self.waiting_bytes
+        self.unflushed.bytes + self.waiting_bytes
     }
 }
 
 impl<D: Disk> Store<D> {
     /// Defers the unflushed entries until [`drain_backlog`](Self::drain_backlog) is called.
-    pub(super) fn put_off(&self, found: Found) {
+    pub(super) fn defer_replay(&self, unflushed: UnflushedEntries) {
         let mut backlog = self.0.backlog.borrow_mut();
-        backlog.is_open = found.sequences.is_some();
-        backlog.found = found;
+        backlog.is_pending = unflushed.sequences.is_some();
+        backlog.unflushed = unflushed;
     }
 
     /// Waits until the backlog is drained. The caller must not hold `structure_lock`.
-    pub(super) async fn placed(&self) -> Result<()> {
+    pub(super) async fn wait_for_backlog(&self) -> Result<()> {
         let inner = &*self.0;
-        let is_over = || !inner.backlog.borrow().is_open || inner.is_closed.get();
-        inner.placed.until(is_over).await;
+        let is_done = || !inner.backlog.borrow().is_pending || inner.is_closed.get();
+        inner.backlog_drained.until(is_done).await;
         let backlog = inner.backlog.borrow();
         match &backlog.failed {
             Some(error) => Err(error.clone()),
-            None if backlog.is_open => Err(Error::Closed),
+            None if backlog.is_pending => Err(Error::Closed),
             None => Ok(()),
         }
     }
 
     /// Returns whether a new write should be added to the backlog. If the backlog is full, returns false, and
     /// the caller must wait for it to drain.
-    pub(super) fn puts_off_writes(&self) -> bool {
-        let bytes_max = (self.0.pools.write.max() / POOL_PART).min(BACKLOG_BYTES_MAX);
+    pub(super) fn should_defer_writes(&self) -> bool {
+        let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(BACKLOG_BYTES_MAX);
         let backlog = self.0.backlog.borrow();
-        backlog.is_open && backlog.failed.is_none() && backlog.waiting_bytes <= bytes_max
+        backlog.is_pending && backlog.failed.is_none() && backlog.waiting_bytes <= bytes_max
     }
 
-    pub(super) fn put_off_write(&self, write: ShardWrite, sequence: u64) {
+    pub(super) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
         let mut backlog = self.0.backlog.borrow_mut();
         backlog.waiting_bytes += bytes;
-        backlog.waiting.push_back(Waiting { write, sequence });
+        backlog.waiting.push_back(DeferredWrite { write, sequence });
     }
 
     /// Applies the backlog to the caches. Returns immediately if it is empty or another task is draining it.
     ///
     /// Not cancellation safe.
-    pub(super) async fn place(&self) {
+    pub(super) async fn drain_backlog(&self) {
         let inner = &*self.0;
-        let records = inner.backlog.borrow().found.records;
-        let Some(sequences) = inner.backlog.borrow_mut().found.sequences.take() else { return };
-        if let Err(error) = self.place_found(sequences, records).await {
+        let records = inner.backlog.borrow().unflushed.records;
+        let Some(sequences) = inner.backlog.borrow_mut().unflushed.sequences.take() else { return };
+        if let Err(error) = self.apply_unflushed(sequences, records).await {
             // These rows were acknowledged, so queries must fail rather than return results without them. A
             // restart either recovers the rows or reports the loss.
-            self.refuse(&error);
+            self.set_read_only(&error);
             inner.backlog.borrow_mut().failed = Some(error);
         }
-        while let Some(Waiting { write, sequence }) = self.next_waiting() {
-            self.place_write(write, sequence);
+        while let Some(DeferredWrite { write, sequence }) = self.next_waiting() {
+            self.apply_write(write, sequence);
             yield_now().await;
         }
         let mut backlog = inner.backlog.borrow_mut();
-        backlog.found = Found::default();
-        backlog.is_open = false;
+        backlog.unflushed = UnflushedEntries::default();
+        backlog.is_pending = false;
         drop(backlog);
-        inner.placed.raise();
+        inner.backlog_drained.raise();
         inner.background.raise();
     }
 
-    fn next_waiting(&self) -> Option<Waiting> {
+    fn next_waiting(&self) -> Option<DeferredWrite> {
         let mut backlog = self.0.backlog.borrow_mut();
         let next = backlog.waiting.pop_front()?;
         let bytes = next.write.batch.as_bytes().len() as u64;
         backlog.waiting_bytes -= bytes;
-        self.0.pools.write.give_back(bytes);
+        self.0.pools.write.release(bytes);
         Some(next)
     }
 
     /// Applies the unflushed WAL entries in `sequences`. Fails if fewer than `records` records are readable.
-    async fn place_found(&self, sequences: RangeInclusive<u64>, records: u64) -> Result<()> {
+    async fn apply_unflushed(&self, sequences: RangeInclusive<u64>, records: u64) -> Result<()> {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
         let mut replay = WalReplay::open(inner.disk.clone(), wal_id, inner.options.wal()).await?;
-        replay.keep_only(sequences.clone());
+        replay.restrict_to(sequences.clone());
         let (mut copied, mut records_read) = (Vec::new(), 0);
         while !inner.is_closed.get()
             && let Some(group) = replay.next().await?
@@ -181,17 +181,17 @@ impl<D: Disk> Store<D> {
                 if !is_here || !self.is_needed(shard, wal_id, sequence).await? {
                     continue;
                 }
-                let (kind, body) = super::replay::parts(entry);
-                inner.backlog.borrow_mut().found.forget(body.len());
+                let (kind, body) = super::replay::kind_and_body(entry);
+                inner.backlog.borrow_mut().unflushed.remove_entry(body.len());
                 copied.clear();
                 copied.extend_from_slice(body);
                 copied = self.replay_entry(shard, kind, copied, wal_id, sequence).await?;
                 // Applying a batch can take a millisecond, so let other tasks run.
                 yield_now().await;
             }
-            let inside = inner.structure.enter().await;
-            self.make_room().await?;
-            drop(inside);
+            let guard = inner.structure_lock.lock().await;
+            self.snapshot_while_over_limit().await?;
+            drop(guard);
         }
         if records_read >= records {
             return Ok(());
@@ -201,30 +201,30 @@ impl<D: Disk> Store<D> {
         }
         let what =
             format!("{} records that were valid at startup are no longer readable", records - records_read);
-        Err(Error::Corrupted { file: folder(wal_id), offset: 0, what })
+        Err(Error::Corrupted { file: dir(wal_id), offset: 0, what })
     }
 
     /// Applies a durable write to its shard's cache, unless the shard was dropped.
-    pub(super) fn place_write(&self, write: ShardWrite, sequence: u64) -> Inserted {
+    pub(super) fn apply_write(&self, write: ShardWrite, sequence: u64) -> InsertCounts {
         let inner = &*self.0;
         if inner.dropped.borrow().contains(&write.shard) {
             self.forget_in_wal(write.shard);
-            return Inserted::default();
+            return InsertCounts::default();
         }
         let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
         let batch = shard.without_deleted(write.batch);
         let (inserted, is_new) = shard.insert_in_order(batch, inner.options.wal_id, sequence);
         if is_new {
-            self.note_schema_change();
+            self.record_schema_change();
         }
         shard.written_at_ns.set(inner.now_ns.get());
         self.charge(&shard);
-        shard.note_write(inserted);
+        shard.record_write(inserted);
         let mut stats = inner.stats.borrow_mut();
         stats.batches_written += 1;
         stats.points_written += inserted.rows;
         stats.values_written += inserted.values;
-        stats.points_full += inserted.full;
+        stats.points_full += inserted.dropped;
         inserted
     }
 }

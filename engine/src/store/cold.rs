@@ -8,7 +8,7 @@
 use std::rc::Rc;
 
 use super::Store;
-use crate::compact::plan::{LEVEL_FULL, ShardFacts};
+use crate::compact::plan::{LEVEL_FULL, ShardSummary};
 use crate::disk::Disk;
 use crate::model::ShardId;
 use crate::shard::{FileSet, Shard};
@@ -26,37 +26,37 @@ const EARLY_SNAPSHOT_BYTES: u64 = 1 << 20;
 const EARLY_COMPACTION_BYTES: u64 = 64 << 10;
 /// When the WAL has more live segments than this, the shard that pins the oldest one gets an early snapshot.
 /// Each record occupies at least one disk block, so a slow client fills the WAL long before the cache.
-const WAL_SEGMENTS_KEPT: u64 = 2;
+const EARLY_SNAPSHOT_WAL_SEGMENTS: u64 = 2;
 
 impl<D: Disk> Store<D> {
     /// Returns the shard written least recently among those whose snapshot is due.
-    pub(super) fn gone_cold(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
-        let (shards, laggard) = (self.0.shards.borrow(), self.laggard_of_long_wal());
-        let waiting = || shards.values().filter(|shard| shard.needs_snapshot());
-        for shard in waiting() {
+    pub(super) fn coldest_shard(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
+        let (shards, pinning_shard) = (self.0.shards.borrow(), self.shard_pinning_wal());
+        let candidates = || shards.values().filter(|shard| shard.needs_snapshot());
+        for shard in candidates() {
             if shard.written_at_ns.get() == 0 {
                 // The cache was filled by WAL replay, so start the idle timer now.
                 shard.written_at_ns.set(now_ns);
             }
         }
-        waiting()
-            .filter(|shard| now_ns >= self.snapshot_due(shard, laggard))
+        candidates()
+            .filter(|shard| now_ns >= self.snapshot_due(shard, pinning_shard))
             .min_by_key(|shard| (shard.written_at_ns.get(), shard.id))
             .cloned()
     }
 
     /// Returns the compaction planner's inputs for a shard.
-    pub(super) fn shard_facts(&self, shard: &Shard<D>, set: &FileSet<D>, now_ns: u64) -> ShardFacts {
-        let unfull = set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
-        let unfull_bytes: u64 = unfull.map(|file| file.bytes).sum();
+    pub(super) fn shard_facts(&self, shard: &Shard<D>, set: &FileSet<D>, now_ns: u64) -> ShardSummary {
+        let uncompacted = set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
+        let uncompacted_bytes: u64 = uncompacted.map(|file| file.bytes).sum();
         // A shard with nothing to compact counts as cold early too, so that the planner stops looking at it.
-        let is_early = unfull_bytes == 0
-            || unfull_bytes >= EARLY_COMPACTION_BYTES
+        let is_early = uncompacted_bytes == 0
+            || uncompacted_bytes >= EARLY_COMPACTION_BYTES
             || !set.tombstones.is_empty()
             || shard.is_digest_wanted.get();
         let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
         let cold_ns = now_ns.saturating_sub(shard.written_at_ns.get());
-        ShardFacts {
+        ShardSummary {
             is_cold: cold_ns >= wait_ns && !shard.needs_snapshot(),
             is_overdue: cold_ns >= OVERDUE_NS,
             files_max: shard.merge_files_max.get(),
@@ -65,11 +65,13 @@ impl<D: Disk> Store<D> {
 
     /// Returns the next time at which a shard may have gone cold.
     pub(super) fn next_cold(&self, now_ns: u64) -> Option<u64> {
-        let laggard = self.laggard_of_long_wal();
+        let pinning_shard = self.shard_pinning_wal();
         let due = |shard: &Rc<Shard<D>>| {
             if shard.needs_snapshot() {
                 // Further writes can trigger an early snapshot without waking the background task, so poll.
-                return Some(self.snapshot_due(shard, laggard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)));
+                return Some(
+                    self.snapshot_due(shard, pinning_shard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)),
+                );
             }
             let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
@@ -79,13 +81,13 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.
-    fn snapshot_due(&self, shard: &Shard<D>, laggard: Option<ShardId>) -> u64 {
+    fn snapshot_due(&self, shard: &Shard<D>, pinning_shard: Option<ShardId>) -> u64 {
         let is_early = shard.charged.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
-            || laggard == Some(shard.id)
+            || pinning_shard == Some(shard.id)
             || shard.is_digest_wanted.get();
         let configured_ns = self.0.options.cache_cold_ns;
         let mut wait_ns = if is_early { configured_ns.min(EARLY_SNAPSHOT_NS) } else { configured_ns };
-        if self.combines(shard) {
+        if self.should_compact_cache(shard) {
             wait_ns = wait_ns.max(self.early_compaction_ns());
         }
         shard.written_at_ns.get().saturating_add(wait_ns)
@@ -95,9 +97,9 @@ impl<D: Disk> Store<D> {
         self.0.options.full_cold_ns.min(EARLY_COMPACTION_NS)
     }
 
-    fn laggard_of_long_wal(&self) -> Option<ShardId> {
-        let kept_bytes = WAL_SEGMENTS_KEPT * self.0.options.wal_segment_bytes;
-        let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > kept_bytes)?;
-        wal.laggard().map(|(shard, _)| shard)
+    fn shard_pinning_wal(&self) -> Option<ShardId> {
+        let threshold = EARLY_SNAPSHOT_WAL_SEGMENTS * self.0.options.wal_segment_bytes;
+        let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > threshold)?;
+        wal.oldest_unsnapshotted().map(|(shard, _)| shard)
     }
 }

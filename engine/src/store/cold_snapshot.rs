@@ -9,10 +9,10 @@
 use std::rc::Rc;
 
 use super::Store;
-use super::background::entry_of;
+use super::background::manifest_entry;
 use crate::codec::Temperature;
 use crate::compact::merge::Merge;
-use crate::compact::plan::{FILES_MIN, FULL_UNFULL_PART, LEVEL_FULL};
+use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
@@ -27,30 +27,31 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 
 impl<D: Disk> Store<D> {
     /// Returns whether a cold shard's cache should be compacted together with its files.
-    pub(super) fn combines(&self, shard: &Shard<D>) -> bool {
+    pub(super) fn should_compact_cache(&self, shard: &Shard<D>) -> bool {
         let inner = &*self.0;
         let cached = shard.charged.get();
         if inner.options.cold_codec || cached.rows >= SMALL_ROWS * cached.series {
             return false;
         }
-        let Some(set) = shard.known_files() else { return false };
+        let Some(set) = shard.loaded_files() else { return false };
         let files = || set.manifest.files.iter();
         let rows: u64 = files().map(|file| file.rows).sum();
         // As with a full compaction, a small amount of new data does not justify rewriting everything.
-        let is_much = cached.rows > rows / FULL_UNFULL_PART;
-        let is_merging = inner.running.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
+        let has_enough_rows = cached.rows > rows / FULL_COMPACTION_DIVISOR;
+        let is_compacting =
+            inner.compaction.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
         (1..=FILES_MIN).contains(&set.files.len())
             && files().map(|file| file.bytes).sum::<u64>() <= FILE_BYTES_MAX
-            && is_much
+            && has_enough_rows
             && set.tombstones.is_empty()
-            && !is_merging
+            && !is_compacting
     }
 
     /// Compacts the shard's cache and files into one file. The caller must hold `structure_lock`.
-    pub(super) async fn combine(&self, shard: &Rc<Shard<D>>) -> Result<()> {
+    pub(super) async fn compact_cache(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        shard.seal(self.unfinished());
+        shard.seal(self.partly_applied_record());
         let cache = shard.cache();
         let sealed = cache.sealed().filter(|sealed| !sealed.borrow().is_empty()).cloned();
         let Some(sealed) = sealed else { return self.snapshot(shard).await };
@@ -58,7 +59,7 @@ impl<D: Disk> Store<D> {
         let id = self.next_id(shard, &mut manifest);
         let (path, pool, blocks) = (shard.path(id), &inner.pools.compaction, &inner.block_cache);
         let (files, tombstones) = (&set.files, set.tombstones.clone());
-        let settled = (0, 0)..self.settled(shard, false);
+        let settled = (0, 0)..self.settled_version(shard, false);
         let started = Merge::start(
             &inner.disk,
             pool,
@@ -75,9 +76,9 @@ impl<D: Disk> Store<D> {
             Err(Error::Corrupted { .. }) => return self.snapshot(shard).await,
             Err(error) => return Err(error),
         };
-        merge.add_cache(cache.index().clone(), sealed, &inner.pace).await;
+        merge.add_cache(cache.index().clone(), sealed, &inner.yield_budget).await;
         loop {
-            match merge.step(u64::MAX, &inner.pace).await {
+            match merge.step(u64::MAX, &inner.yield_budget).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
@@ -103,13 +104,13 @@ impl<D: Disk> Store<D> {
         if shard.is_dropped.get() {
             return Ok(());
         }
-        manifest.files = meta.iter().map(|meta| entry_of(id, LEVEL_FULL, meta, &settled)).collect();
-        self.note_settled(&mut manifest, settled.end);
-        for (wal_id, sequence) in shard.sealed_through() {
+        manifest.files = meta.iter().map(|meta| manifest_entry(id, LEVEL_FULL, meta, &settled)).collect();
+        self.record_settled(&mut manifest, settled.end);
+        for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
-        let next = FileSet::new(manifest, &[], &inner.disk, &shard.folder, &inner.block_cache)?;
-        next.manifest.switch(&inner.disk, &shard.folder).await?;
+        let next = FileSet::new(manifest, &[], &inner.disk, &shard.dir, &inner.block_cache)?;
+        next.manifest.commit(&inner.disk, &shard.dir).await?;
         inner.replaced.borrow_mut().extend(set.files.iter().cloned());
         {
             let mut stats = inner.stats.borrow_mut();
@@ -120,6 +121,6 @@ impl<D: Disk> Store<D> {
             stats.compaction_blocks_merged += counts.blocks_merged;
             stats.compaction_blocks_copied += counts.blocks_copied;
         }
-        self.snapshotted(shard, next, meta).await
+        self.finish_snapshot(shard, next, meta).await
     }
 }

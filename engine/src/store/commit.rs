@@ -20,23 +20,23 @@ use crate::wal::Entry;
 const CACHE_ROW_BYTES: usize = 32;
 
 /// Returns the bytes to reserve in the write pool for `writes`, including the per-row cache overhead.
-fn room_of(writes: &[ShardWrite]) -> u64 {
-    let room_of =
+fn pool_bytes(writes: &[ShardWrite]) -> u64 {
+    let write_bytes =
         |write: &ShardWrite| write.batch.as_bytes().len() + CACHE_ROW_BYTES * write.batch.row_count();
-    writes.iter().map(room_of).sum::<usize>() as u64
+    writes.iter().map(write_bytes).sum::<usize>() as u64
 }
 
 /// Counts a write as waiting for pool capacity until dropped.
-struct WaitsForRoom<'a>(&'a Cell<usize>);
+struct CapacityWaiter<'a>(&'a Cell<usize>);
 
-impl<'a> WaitsForRoom<'a> {
+impl<'a> CapacityWaiter<'a> {
     fn new(waiting: &'a Cell<usize>) -> Self {
         waiting.set(waiting.get() + 1);
         Self(waiting)
     }
 }
 
-impl Drop for WaitsForRoom<'_> {
+impl Drop for CapacityWaiter<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -47,8 +47,8 @@ pub(super) struct Pending {
     work: Work,
     bytes: usize,
     /// Write pool capacity, released once the rows are charged to a cache.
-    room: Option<Reservation>,
-    answer: Rc<Answer>,
+    reservation: Option<Reservation>,
+    completion: Rc<Completion>,
 }
 
 enum Work {
@@ -63,15 +63,15 @@ impl Pending {
 }
 
 #[derive(Default)]
-struct Answer {
+struct Completion {
     result: RefCell<Option<Result<()>>>,
-    given: Signal,
+    done: Signal,
 }
 
-impl Answer {
-    fn give(&self, result: Result<()>) {
+impl Completion {
+    fn complete(&self, result: Result<()>) {
         *self.result.borrow_mut() = Some(result);
-        self.given.raise();
+        self.done.raise();
     }
 }
 
@@ -95,11 +95,11 @@ impl Work {
 
 /// Returns the lowest version in a commit group.
 fn version_min(group: &[Pending]) -> Option<Version> {
-    let of_work = |work: &Work| match work {
+    let work_version = |work: &Work| match work {
         Work::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         Work::Delete { tombstone, .. } => tombstone.predicate.before,
     };
-    group.iter().filter_map(|pending| of_work(&pending.work)).min()
+    group.iter().filter_map(|pending| work_version(&pending.work)).min()
 }
 
 impl<D: Disk> Store<D> {
@@ -117,25 +117,25 @@ impl<D: Disk> Store<D> {
         if inner.is_closing.get() {
             return Err(Error::Closed);
         }
-        if let Some(error) = self.refusal() {
+        if let Some(error) = self.read_only_error() {
             return Err(error);
         }
         if writes.iter().any(|write| inner.dropped.borrow().contains(&write.shard)) {
             return Err(Error::Closed);
         }
-        self.know_files(&writes).await?;
-        if writes.iter().any(|write| self.has_been_here(write)) {
-            return Box::pin(self.write_new(writes, now_ns)).await;
+        self.load_manifests_for(&writes).await?;
+        if writes.iter().any(|write| self.is_duplicate(write)) {
+            return Box::pin(self.write_without_duplicates(writes, now_ns)).await;
         }
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
-        let room = self.reserve_room(room_of(&writes)).inspect_err(|_| {
+        let reservation = self.reserve_capacity(pool_bytes(&writes)).inspect_err(|_| {
             inner.stats.borrow_mut().writes_refused += 1;
             inner.background.raise();
         })?;
         let outcomes = writes.iter_mut().map(|write| self.admit(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
-        self.enqueue(Work::Write { writes }, bytes, Some(room)).await?;
+        self.enqueue(Work::Write { writes }, bytes, Some(reservation)).await?;
         Ok(outcomes)
     }
 
@@ -153,8 +153,12 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes only the batches that are not duplicates. Each duplicate gets an empty outcome.
-    async fn write_new(&self, writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
-        let are_new: Vec<bool> = writes.iter().map(|write| !self.has_been_here(write)).collect();
+    async fn write_without_duplicates(
+        &self,
+        writes: Vec<ShardWrite>,
+        now_ns: u64,
+    ) -> Result<Vec<WriteOutcome>> {
+        let are_new: Vec<bool> = writes.iter().map(|write| !self.is_duplicate(write)).collect();
         let new: Vec<_> =
             writes.into_iter().zip(&are_new).filter_map(|(write, is_new)| is_new.then_some(write)).collect();
         let written = if new.is_empty() { Vec::new() } else { self.write(new, now_ns).await? };
@@ -165,35 +169,35 @@ impl<D: Disk> Store<D> {
             .collect())
     }
 
-    fn reserve_room(&self, bytes: u64) -> Result<Reservation> {
+    fn reserve_capacity(&self, bytes: u64) -> Result<Reservation> {
         let max = self.0.pools.write.max();
         if bytes > max {
-            return Err(Error::Limit { name: "write pool".into(), wanted: bytes, max });
+            return Err(Error::Limit { name: "write pool".into(), requested: bytes, max });
         }
         if self.0.pools.index.is_full() {
-            return Err(self.0.pools.index.refuse());
+            return Err(self.0.pools.index.reject());
         }
         self.0.pools.write.reserve(bytes)
     }
 
     /// Waits until the pools have capacity for `writes`, triggering snapshots in the meantime. Does not wait
     /// for the write pool if the writes can never fit in it.
-    pub async fn write_room(&self, writes: &[ShardWrite]) {
+    pub async fn wait_for_capacity(&self, writes: &[ShardWrite]) {
         let inner = &*self.0;
-        let (pools, wanted) = (&inner.pools, room_of(writes));
-        let has_room =
-            || !pools.index.is_full() && (pools.write.free() >= wanted || wanted > pools.write.max());
-        if has_room() {
+        let (pools, needed) = (&inner.pools, pool_bytes(writes));
+        let has_capacity =
+            || !pools.index.is_full() && (pools.write.free() >= needed || needed > pools.write.max());
+        if has_capacity() {
             return;
         }
-        let _waiting = WaitsForRoom::new(&inner.room_wanted);
+        let _waiting = CapacityWaiter::new(&inner.capacity_waiters);
         loop {
-            let seen = inner.room.count();
-            if has_room() {
+            let seen = inner.capacity_freed.count();
+            if has_capacity() {
                 return;
             }
             inner.background.raise();
-            inner.room.after(seen).await;
+            inner.capacity_freed.after(seen).await;
         }
     }
 
@@ -208,12 +212,17 @@ impl<D: Disk> Store<D> {
         self.enqueue(Work::Delete { shards, body, tombstone }, bytes, None).await
     }
 
-    async fn enqueue(&self, work: Work, bytes: usize, room: Option<Reservation>) -> Result<()> {
-        let answer = Rc::new(Answer::default());
-        self.0.queue.borrow_mut().push_back(Pending { work, bytes, room, answer: answer.clone() });
+    async fn enqueue(&self, work: Work, bytes: usize, reservation: Option<Reservation>) -> Result<()> {
+        let completion = Rc::new(Completion::default());
+        self.0.queue.borrow_mut().push_back(Pending {
+            work,
+            bytes,
+            reservation,
+            completion: completion.clone(),
+        });
         self.0.queued.raise();
-        answer.given.until(|| answer.result.borrow().is_some()).await;
-        let result = answer.result.borrow_mut().take();
+        completion.done.until(|| completion.result.borrow().is_some()).await;
+        let result = completion.result.borrow_mut().take();
         result.unwrap_or(Err(Error::Closed))
     }
 
@@ -221,11 +230,14 @@ impl<D: Disk> Store<D> {
     /// returns after [`Store::close`].
     pub async fn commit_loop(&self) {
         let Some(wal) = self.0.wal.get() else { return };
-        let upkeep = wal.upkeep_loop(|failed| {
-            let _ =
-                self.watch(if failed.is_failed_removal() { self.retry_removal(failed) } else { Err(failed) });
+        let maintenance = wal.maintenance_loop(|error| {
+            let _ = self.stop_on_write_error(if error.is_failed_removal() {
+                self.retry_removal(error)
+            } else {
+                Err(error)
+            });
         });
-        zip(self.place(), zip(self.commit_groups(), upkeep)).await;
+        zip(self.drain_backlog(), zip(self.commit_groups(), maintenance)).await;
     }
 
     async fn commit_groups(&self) {
@@ -267,7 +279,7 @@ impl<D: Disk> Store<D> {
             _ if entries.is_empty() => Ok(0),
             Some(wal) => {
                 wal.expect_append(group.iter().map(Pending::bytes).sum(), inner.now_ns.get());
-                self.watch(wal.append(&entries).await)
+                self.stop_on_write_error(wal.append(&entries).await)
             }
             None => Err(Error::Closed),
         };
@@ -285,7 +297,7 @@ impl<D: Disk> Store<D> {
                 // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
                 inner.background.raise();
                 for pending in group {
-                    pending.answer.give(Err(error.clone()));
+                    pending.completion.complete(Err(error.clone()));
                 }
             }
         }
@@ -298,18 +310,18 @@ impl<D: Disk> Store<D> {
         let (mut full, mut is_first_of_shard, mut failed) = (0, false, None);
         match pending.work {
             Work::Write { writes } => {
-                let waits = self.puts_off_writes();
+                let is_deferred = self.should_defer_writes();
                 // This fails if the WAL entries found at startup could not be applied.
-                let placed = if waits { Ok(()) } else { self.placed().await };
-                failed = placed.err();
+                let drained = if is_deferred { Ok(()) } else { self.wait_for_backlog().await };
+                failed = drained.err();
                 for write in writes {
-                    if waits {
-                        self.put_off_write(write, sequence);
+                    if is_deferred {
+                        self.defer_write(write, sequence);
                         continue;
                     }
                     let shard = inner.shards.borrow().get(&write.shard).cloned();
                     is_first_of_shard |= shard.is_none_or(|shard| !shard.needs_snapshot());
-                    full += self.place_write(write, sequence).full;
+                    full += self.apply_write(write, sequence).dropped;
                 }
             }
             Work::Delete { shards, tombstone, .. } => {
@@ -320,21 +332,21 @@ impl<D: Disk> Store<D> {
                     }
                     let shard = self.shard(shard);
                     is_first_of_shard |= !shard.needs_snapshot();
-                    shard.note_delete(wal_id, sequence, tombstone.predicate.before);
+                    shard.record_delete(wal_id, sequence, tombstone.predicate.before);
                     self.delete_from_cache(&shard, &tombstone).await;
                 }
-                self.note_schema_change();
+                self.record_schema_change();
             }
         }
         if is_last {
             inner.applying.set(None);
         }
-        drop(pending.room);
+        drop(pending.reservation);
         // The rows may use less memory in the cache than was reserved for them.
-        inner.room.raise();
+        inner.capacity_freed.raise();
         // Rows that a cache rejected must not be acknowledged, even though they are in the WAL. A replay may
         // restore them, as it may for any failed write.
-        pending.answer.give(match (failed, full) {
+        pending.completion.complete(match (failed, full) {
             (Some(error), _) => Err(error),
             (None, 0) => Ok(()),
             (None, _) => Err(Error::Full { what: "the shard cache".into() }),

@@ -19,7 +19,7 @@
 
 use std::rc::Rc;
 
-use super::replay::FOLDERS_AT_ONCE;
+use super::replay::CONCURRENT_DIR_READS;
 use super::{DeleteRequest, Store};
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
@@ -29,7 +29,7 @@ use crate::limits::SORT_RUN_MAX;
 use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
-use crate::task::join::together;
+use crate::task::join::join_all;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
@@ -38,10 +38,10 @@ impl<D: Disk> Store<D> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
         }
-        if let Some(refusal) = self.refusal() {
-            return Err(refusal);
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
         }
-        self.watch(self.delete_rows(request, now_ns).await)
+        self.stop_on_write_error(self.delete_rows(request, now_ns).await)
     }
 
     pub(super) async fn delete_rows(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
@@ -55,14 +55,14 @@ impl<D: Disk> Store<D> {
         if predicate_from_bytes(&body)? != predicate {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
-        self.placed().await?;
-        let _inside = inner.structure.enter().await;
+        self.wait_for_backlog().await?;
+        let _guard = inner.structure_lock.lock().await;
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.
-        let is_expected = |shard: &ShardRef| {
+        let expects_late_rows = |shard: &ShardRef| {
             version.is_some() && self.has_peers() && !inner.dropped.borrow().contains(&shard.shard)
         };
-        let find = |shard: &ShardRef| match is_expected(shard) {
+        let find = |shard: &ShardRef| match expects_late_rows(shard) {
             true => Some(self.shard(*shard)),
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
@@ -73,16 +73,16 @@ impl<D: Disk> Store<D> {
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         let mut files = Vec::with_capacity(shards.len());
-        for shards in shards.chunks(FOLDERS_AT_ONCE) {
-            let asked = shards.iter().map(|shard| self.files_with(shard, &predicate)).collect();
-            files.extend(together(asked).await);
+        for shards in shards.chunks(CONCURRENT_DIR_READS) {
+            let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &predicate)).collect();
+            files.extend(join_all(lookups).await);
         }
         let mut masked = Vec::new();
         for (shard, files) in shards.iter().zip(files) {
-            match self.masked(shard, &predicate, files?).await {
+            match self.with_tombstone(shard, &predicate, files?).await {
                 Ok(Some((before, next))) => {
-                    masked.push((shard, before, shard.is_ahead()));
-                    shard.go_ahead(next, true);
+                    masked.push((shard, before, shard.is_manifest_dirty()));
+                    shard.set_files(next, true);
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -97,11 +97,11 @@ impl<D: Disk> Store<D> {
             unmask(masked);
             return Err(error);
         }
-        self.note_schema_change();
+        self.record_schema_change();
         let mut switched = Ok(());
         for (shard, ..) in masked {
             // Continue with the other shards after an error, to leave as little as possible for a retry.
-            switched = switched.and(self.catch_up(shard).await);
+            switched = switched.and(self.persist_manifest(shard).await);
         }
         inner.background.raise();
         switched?;
@@ -116,7 +116,7 @@ impl<D: Disk> Store<D> {
         if cache.is_empty() || !cache.time_range().overlaps(&time) {
             return;
         }
-        shard.forget_met();
+        shard.reset_seen();
         let count = cache.index().borrow().len();
         for start in (0..count).step_by(SORT_RUN_MAX) {
             let end = count.min(start + SORT_RUN_MAX);
@@ -125,36 +125,36 @@ impl<D: Disk> Store<D> {
                     cache.delete(position, time, before);
                 }
             }
-            self.0.pace.spent(200 * (end - start) as u64).await;
+            self.0.yield_budget.consume(200 * (end - start) as u64).await;
         }
-        shard.forget_met();
+        shard.reset_seen();
         self.charge(shard);
     }
 
     /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
     pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
-        let files = self.files_with(shard, predicate).await?;
-        let Some((_, next)) = self.masked(shard, predicate, files).await? else { return Ok(()) };
-        shard.go_ahead(next, true);
-        self.catch_up(shard).await
+        let files = self.files_to_mask(shard, predicate).await?;
+        let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
+        shard.set_files(next, true);
+        self.persist_manifest(shard).await
     }
 
     /// Writes the shard's in-memory manifest to disk.
-    async fn catch_up(&self, shard: &Shard<D>) -> Result<()> {
+    async fn persist_manifest(&self, shard: &Shard<D>) -> Result<()> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         if set.files.is_empty() {
-            inner.disk.create_dir_all(&shard.folder).await?;
+            inner.disk.create_dir_all(&shard.dir).await?;
         }
-        set.manifest.switch(&inner.disk, &shard.folder).await?;
-        shard.switch(set, false);
+        set.manifest.commit(&inner.disk, &shard.dir).await?;
+        shard.install_committed(set, false);
         shard.wants_plan.set(true);
         Ok(())
     }
 
     /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
     /// tombstone yet.
-    async fn files_with(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<Vec<u64>> {
+    async fn files_to_mask(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<Vec<u64>> {
         let set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let mut files = Vec::new();
         for file in set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
@@ -175,13 +175,13 @@ impl<D: Disk> Store<D> {
         if predicate.measurement.is_none() && predicate.series.is_none() {
             return Ok(true);
         }
-        let (reader, filter) = (file.reader_for_once().await?, predicate.series.as_ref());
+        let (reader, filter) = (file.temporary_reader().await?, predicate.series.as_ref());
         let schema = reader.schema().await?;
         let measurements = schema.measurements.iter().map(|measurement| measurement.name.as_slice());
         let wanted = |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|wanted| wanted == name);
         for measurement in measurements.filter(wanted) {
-            let passing = matching_positions(&reader, measurement, filter, &self.0.pace).await?;
-            if passing.is_none_or(|passing| !passing.is_empty()) {
+            let matches = matching_positions(&reader, measurement, filter, &self.0.yield_budget).await?;
+            if matches.is_none_or(|matches| !matches.is_empty()) {
                 return Ok(true);
             }
         }
@@ -192,7 +192,7 @@ impl<D: Disk> Store<D> {
     /// to change in memory or on disk.
     ///
     /// The caller must hold `structure_lock`, except during startup.
-    async fn masked(
+    async fn with_tombstone(
         &self,
         shard: &Shard<D>,
         predicate: &Predicate,
@@ -205,19 +205,19 @@ impl<D: Disk> Store<D> {
         let is_new = predicate.before.is_some() && self.has_peers() && !is_known;
         if files.is_empty() && !is_new {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
-            return Ok(shard.is_ahead().then(|| (set.clone(), set)));
+            return Ok(shard.is_manifest_dirty().then(|| (set.clone(), set)));
         }
         // A running compaction may already have read rows that are being deleted.
-        self.abandon_merge_of(shard.id).await?;
+        self.cancel_compaction(shard.id).await?;
         let mut manifest = (*set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.folder, &inner.block_cache)?;
+        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         Ok(Some((set, next)))
     }
 
-    pub(super) async fn abandon_merge_of(&self, shard: ShardId) -> Result<()> {
+    pub(super) async fn cancel_compaction(&self, shard: ShardId) -> Result<()> {
         let running = {
-            let mut running = self.0.running.borrow_mut();
+            let mut running = self.0.compaction.borrow_mut();
             if running.as_ref().is_some_and(|running| running.shard.id == shard) {
                 running.take()
             } else {
@@ -234,6 +234,6 @@ impl<D: Disk> Store<D> {
 /// Rolls back tombstones that have taken effect only in memory.
 fn unmask<D: Disk>(masked: Vec<(&Rc<Shard<D>>, FileSet<D>, bool)>) {
     for (shard, before, was_ahead) in masked {
-        shard.go_ahead(before, was_ahead);
+        shard.set_files(before, was_ahead);
     }
 }

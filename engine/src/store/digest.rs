@@ -1,77 +1,83 @@
 //! Computes a shard's digest, which is equal on all replicas with the same data, regardless of file layout.
 
 use super::Store;
-use crate::coded_struct;
+use crate::binary_struct;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::column::{Column, ColumnData};
 use crate::model::versions::is_version;
 use crate::model::{ShardRef, series_key};
-use crate::tsm::{BlockRows, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
+use crate::tsm::{BlockRows, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
 
 /// The number of values in a shard and the wrapping sum of their hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Content {
+pub struct ShardDigest {
     pub values: u64,
     pub sum: u64,
 }
 
-coded_struct!(Content { values, sum });
+binary_struct!(ShardDigest { values, sum });
 
 /// Computes a shard's digest incrementally. Keeps the shard's file open until dropped.
-pub struct ContentReader<D: Disk> {
+pub struct DigestReader<D: Disk> {
     /// `None` if the shard is empty.
     file: Option<(TsmReader<D>, SeriesCursor<D>)>,
     series: SeriesEntry,
     /// Number of blocks of the current series that have been read.
-    read: usize,
-    content: Content,
+    blocks_read: usize,
+    digest: ShardDigest,
 }
 
 impl<D: Disk> Store<D> {
     /// Starts computing a shard's digest. Returns `None` if the shard still has cached rows, tombstones or
     /// more than one file.
-    pub async fn content(&self, shard: ShardRef) -> Result<Option<ContentReader<D>>> {
-        self.placed().await?;
+    pub async fn digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
+        self.wait_for_backlog().await?;
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let is_unsettled = shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty();
-        shard.is_digest_wanted.set(is_unsettled);
-        if is_unsettled {
+        let needs_compaction = shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty();
+        shard.is_digest_wanted.set(needs_compaction);
+        if needs_compaction {
             inner.background.raise();
             return Ok(None);
         }
         let file = match set.files.first() {
             Some(file) => {
-                let reader = file.reader_for_once().await?;
+                let reader = file.temporary_reader().await?;
                 let cursor = reader.cursor(b"");
                 Some((reader, cursor))
             }
             None => None,
         };
-        Ok(Some(ContentReader { file, series: SeriesEntry::default(), read: 0, content: Content::default() }))
+        Ok(Some(DigestReader {
+            file,
+            series: SeriesEntry::default(),
+            blocks_read: 0,
+            digest: ShardDigest::default(),
+        }))
     }
 }
 
-impl<D: Disk> ContentReader<D> {
+impl<D: Disk> DigestReader<D> {
     /// Reads the next few blocks. Returns the digest once all blocks have been read.
-    pub async fn step(&mut self) -> Result<Option<Content>> {
-        let Some((reader, cursor)) = &mut self.file else { return Ok(Some(self.content)) };
-        if self.read == self.series.blocks.len() {
-            self.read = 0;
+    pub async fn step(&mut self) -> Result<Option<ShardDigest>> {
+        let Some((reader, cursor)) = &mut self.file else { return Ok(Some(self.digest)) };
+        if self.blocks_read == self.series.blocks.len() {
+            self.blocks_read = 0;
             if !cursor.next_into(&mut self.series).await? {
-                return Ok(Some(self.content));
+                return Ok(Some(self.digest));
             }
         }
-        let blocks = reader.read_blocks(&self.series.blocks[self.read..], Wanted::All).await?;
+        let blocks =
+            reader.read_blocks(&self.series.blocks[self.blocks_read..], ColumnSelection::All).await?;
         let schema = reader.schema().await?;
-        self.read += blocks.len();
-        blocks.iter().for_each(|rows| self.content.add(&self.series.key, &schema, rows));
+        self.blocks_read += blocks.len();
+        blocks.iter().for_each(|rows| self.digest.add(&self.series.key, &schema, rows));
         Ok(None)
     }
 }
 
-impl Content {
+impl ShardDigest {
     fn add(&mut self, key: &[u8], schema: &Schema, rows: &BlockRows) {
         let series = series_key::hash(key);
         for (field, column) in &rows.columns {

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::Store;
-use super::background::entry_of;
+use super::background::manifest_entry;
 use crate::codec::Temperature;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::Manifest;
-use crate::compact::merge::{Kept, Merge};
+use crate::compact::merge::{Merge, VersionFilter};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
@@ -17,25 +17,25 @@ use crate::model::{ShardId, ShardRef, Version};
 use crate::shard::{FileSet, Shard};
 
 /// An export expires after this long without a read.
-const HELD_NS: u64 = 300 * 1_000_000_000;
+const EXPORT_TTL_NS: u64 = 300 * 1_000_000_000;
 
 /// Set in the IDs of temporary files created for an export, and in no other file ID. Startup removes such
 /// files.
-const MADE: u64 = 1 << 62;
+const TEMPORARY_ID_BIT: u64 = 1 << 62;
 
 /// Maximum number of temporary exports per shard. A receiver that requests a new export may have abandoned
 /// its previous one.
-const MADE_MAX: usize = 4;
+const TEMPORARY_EXPORTS_MAX: usize = 4;
 
 /// Bytes to process in one step when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// Pins the files of one export. Files that a compaction has replaced are removed only after they are
 /// unpinned.
-pub(super) struct Outgoing<D: Disk> {
+pub(super) struct Export<D: Disk> {
     shard: ShardId,
     /// True if the files were created for this export.
-    is_made: bool,
+    is_temporary: bool,
     files: Rc<Vec<Rc<ShardFile<D>>>>,
     until_ns: u64,
 }
@@ -45,15 +45,15 @@ impl<D: Disk> Store<D> {
     ///
     /// The files stay readable until [`read_export`](Self::read_export) has not been called for a few
     /// minutes, or until another export of the shard's files begins.
-    pub async fn begin_outgoing(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
-        self.placed().await?;
+    pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
+        self.wait_for_backlog().await?;
         let shard = self.shard_for_files(shard)?;
-        let set = self.all_in_files(&shard).await?;
-        self.hold(&shard, false, Rc::clone(&set.files), now_ns);
+        let set = self.flush_shard(&shard).await?;
+        self.pin_export(&shard, false, Rc::clone(&set.files), now_ns);
         let mut manifest = (*set.manifest).clone();
         // Rows that arrived during the flush are not in the files, even though the watermark may have passed
         // them.
-        self.note_settled(&mut manifest, self.settled(&shard, true));
+        self.record_settled(&mut manifest, self.settled_version(&shard, true));
         Ok(manifest.to_bytes())
     }
 
@@ -61,7 +61,7 @@ impl<D: Disk> Store<D> {
     /// an encoded manifest that lists the file, or no file if there are no such values.
     ///
     /// Read the file with [`read_export`](Self::read_export). `token` must be unique for each call.
-    pub async fn begin_newer(
+    pub async fn export_versions(
         &self,
         shard: ShardRef,
         span: Range<Version>,
@@ -69,17 +69,17 @@ impl<D: Disk> Store<D> {
         now_ns: u64,
     ) -> Result<Vec<u8>> {
         let inner = &*self.0;
-        self.placed().await?;
+        self.wait_for_backlog().await?;
         let shard = self.shard_for_files(shard)?;
-        let set = self.all_in_files(&shard).await?;
-        let settled = set.manifest.settled;
+        let set = self.flush_shard(&shard).await?;
+        let settled = set.manifest.watermark;
         // Rows without a version are older than `settled`.
         let is_wanted = |file: &&Rc<ShardFile<D>>| {
             let overlaps = |(min, max)| max >= span.start && min < span.end;
             settled > span.start || file.entry.versions.is_some_and(overlaps)
         };
         let files: Vec<_> = set.files.iter().filter(is_wanted).cloned().collect();
-        let mut manifest = Manifest { next_file: 1, settled, ..Manifest::default() };
+        let mut manifest = Manifest { next_file: 1, watermark: settled, ..Manifest::default() };
         if files.is_empty() {
             return Ok(manifest.to_bytes());
         }
@@ -89,7 +89,7 @@ impl<D: Disk> Store<D> {
         if free / 2 < bytes {
             return Err(Error::DiskFull { free_bytes: free });
         }
-        let id = MADE | token >> 2;
+        let id = TEMPORARY_ID_BIT | token >> 2;
         let mut merge = Merge::start(
             &inner.disk,
             &inner.pools.compaction,
@@ -97,58 +97,64 @@ impl<D: Disk> Store<D> {
             &shard.path(id),
             &files,
             set.tombstones.clone(),
-            Kept::Within { span: span.clone(), settled },
+            VersionFilter::Within { span: span.clone(), watermark: settled },
             Temperature::Hot,
         )
         .await?;
         loop {
-            match merge.step(STEP_BYTES, &inner.pace).await {
+            match merge.step(STEP_BYTES, &inner.yield_budget).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
                     merge.abandon().await?;
-                    return self.watch(Err(error));
+                    return self.stop_on_write_error(Err(error));
                 }
             }
         }
-        if let Some(meta) = self.watch(merge.finish().await)?.0 {
-            let mut entry = entry_of(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
+        if let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 {
+            let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
             entry.versions = Some((span.start, meta.version_max));
-            let file = ShardFile::new(&inner.disk, &shard.folder, entry, &inner.block_cache);
+            let file = ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache);
             let file = Rc::new(file);
             inner.replaced.borrow_mut().push(file.clone());
-            self.hold(&shard, true, Rc::new(vec![file]), now_ns);
+            self.pin_export(&shard, true, Rc::new(vec![file]), now_ns);
             manifest.files.push(entry);
         }
         Ok(manifest.to_bytes())
     }
 
-    pub(super) async fn all_in_files(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
+    pub(super) async fn flush_shard(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
         let inner = &*self.0;
-        let _inside = inner.structure.enter().await;
+        let _guard = inner.structure_lock.lock().await;
         // There may be two generations to flush: one already sealed, and one written since.
         for _ in 0..2 {
             if shard.needs_snapshot() {
-                self.watch(self.snapshot(shard).await)?;
+                self.stop_on_write_error(self.snapshot(shard).await)?;
             }
         }
         shard.file_set(&inner.disk, &inner.block_cache).await
     }
 
-    fn hold(&self, shard: &Shard<D>, is_made: bool, files: Rc<Vec<Rc<ShardFile<D>>>>, now_ns: u64) {
-        let mut outgoing = self.0.outgoing.borrow_mut();
-        let is_alike = |other: &Outgoing<D>| (other.shard, other.is_made) == (shard.id, is_made);
-        let held_max = if is_made { MADE_MAX } else { 1 };
-        while outgoing.iter().filter(|other| is_alike(other)).count() >= held_max {
-            let Some(oldest) = outgoing.iter().position(is_alike) else { break };
-            outgoing.remove(oldest);
+    fn pin_export(
+        &self,
+        shard: &Shard<D>,
+        is_temporary: bool,
+        files: Rc<Vec<Rc<ShardFile<D>>>>,
+        now_ns: u64,
+    ) {
+        let mut exports = self.0.exports.borrow_mut();
+        let is_same_kind = |other: &Export<D>| (other.shard, other.is_temporary) == (shard.id, is_temporary);
+        let limit = if is_temporary { TEMPORARY_EXPORTS_MAX } else { 1 };
+        while exports.iter().filter(|other| is_same_kind(other)).count() >= limit {
+            let Some(oldest) = exports.iter().position(is_same_kind) else { break };
+            exports.remove(oldest);
         }
-        outgoing.push(Outgoing { shard: shard.id, is_made, files, until_ns: now_ns + HELD_NS });
+        exports.push(Export { shard: shard.id, is_temporary, files, until_ns: now_ns + EXPORT_TTL_NS });
     }
 
     /// Reads a byte range of an exported file. Returns [`Error::Closed`] if the export has expired and must
     /// be restarted.
-    pub async fn read_outgoing(
+    pub async fn read_export(
         &self,
         shard: ShardRef,
         file: u64,
@@ -157,11 +163,11 @@ impl<D: Disk> Store<D> {
         now_ns: u64,
     ) -> Result<Vec<u8>> {
         let path = {
-            let mut outgoing = self.0.outgoing.borrow_mut();
-            let of_shard = outgoing.iter_mut().filter(|held| held.shard == shard.shard);
-            let mut found = of_shard.filter_map(|held| {
-                let file = held.files.iter().find(|known| known.entry.id == file)?;
-                held.until_ns = now_ns + HELD_NS;
+            let mut exports = self.0.exports.borrow_mut();
+            let shard_exports = exports.iter_mut().filter(|export| export.shard == shard.shard);
+            let mut found = shard_exports.filter_map(|export| {
+                let file = export.files.iter().find(|known| known.entry.id == file)?;
+                export.until_ns = now_ns + EXPORT_TTL_NS;
                 Some(file.path().to_owned())
             });
             found.next().ok_or(Error::Closed)?
@@ -173,12 +179,12 @@ impl<D: Disk> Store<D> {
     }
 
     /// Cancels the exports of a dropped shard.
-    pub(super) fn release_outgoing(&self, shard: ShardId) {
-        self.0.outgoing.borrow_mut().retain(|held| held.shard != shard);
+    pub(super) fn cancel_exports(&self, shard: ShardId) {
+        self.0.exports.borrow_mut().retain(|export| export.shard != shard);
     }
 
     /// Unpins the files of expired exports.
-    pub(super) fn forget_outgoing(&self, now_ns: u64) {
-        self.0.outgoing.borrow_mut().retain(|held| held.until_ns > now_ns);
+    pub(super) fn expire_exports(&self, now_ns: u64) {
+        self.0.exports.borrow_mut().retain(|export| export.until_ns > now_ns);
     }
 }

@@ -8,8 +8,8 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use super::background::entry_of;
-use super::versions::floor_of;
+use super::background::manifest_entry;
+use super::versions::version_floor;
 use super::{DeleteRequest, Store};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_FULL;
@@ -28,8 +28,8 @@ impl<D: Disk> Store<D> {
     /// Writes part of the incoming file that the sender identifies as `name`. The offset and length must be
     /// multiples of the disk block size.
     pub async fn put_part(&self, shard: ShardRef, name: u64, offset: u64, bytes: &[u8]) -> Result<()> {
-        let is_whole = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
-        if bytes.is_empty() || !is_whole(offset) || !is_whole(bytes.len() as u64) {
+        let is_aligned = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
+        if bytes.is_empty() || !is_aligned(offset) || !is_aligned(bytes.len() as u64) {
             return Err(Error::Invalid(
                 "a file part must be non-empty and aligned to the disk block size".to_owned(),
             ));
@@ -38,16 +38,16 @@ impl<D: Disk> Store<D> {
         // Load the file set first, because loading it removes files that the manifest does not list.
         shard.file_set(&inner.disk, &inner.block_cache).await?;
         if offset == 0 {
-            inner.disk.create_dir_all(&shard.folder).await?;
+            inner.disk.create_dir_all(&shard.dir).await?;
             // An abandoned upload with the same name may have been longer.
             inner.disk.remove_file(&shard.incoming_path(name)).await?;
         }
-        let mut buffer = AlignedBuffer::with_room(bytes.len());
+        let mut buffer = AlignedBuffer::with_capacity(bytes.len());
         buffer.extend_from_slice(bytes);
         let file = inner.disk.open(&shard.incoming_path(name), OpenMode::Write).await?;
         let written = file.write_at(offset, buffer).await.map(drop);
         file.close().await?;
-        self.watch(written)
+        self.stop_on_write_error(written)
     }
 
     /// Returns the free space on the disk, in bytes.
@@ -60,7 +60,7 @@ impl<D: Disk> Store<D> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let reader = TsmReader::open(&inner.disk, &shard.incoming_path(name), BlockCache::new(0)).await?;
         let mut scrub = Scrub::new(reader.clone());
-        while let Some(checked) = scrub.step(&inner.pace).await {
+        while let Some(checked) = scrub.step(&inner.yield_budget).await {
             checked?;
         }
         let schema = reader.schema().await?;
@@ -73,45 +73,45 @@ impl<D: Disk> Store<D> {
         Ok(definitions.collect())
     }
 
-    pub async fn forget_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
+    pub async fn remove_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
         let shard = self.shard_for_files(shard)?;
         self.0.disk.remove_file(&shard.incoming_path(name)).await
     }
 
     /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has
     /// an identical file.
-    pub async fn take_beneath(&self, shard: ShardRef, name: u64) -> Result<()> {
+    pub async fn import_as_oldest(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let path = shard.incoming_path(name);
-        let _inside = inner.structure.enter().await;
+        let _guard = inner.structure_lock.lock().await;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let file = inner.disk.open(&path, OpenMode::Write).await?;
         let synced = file.sync().await;
         file.close().await?;
-        self.watch(synced)?;
+        self.stop_on_write_error(synced)?;
         let meta = *TsmReader::open(&inner.disk, &path, BlockCache::new(0)).await?.meta();
         let mut manifest = (*set.manifest).clone();
         let id = self.next_id(&shard, &mut manifest);
         // Keep all row versions in the file, because the sender has no other record of them.
-        let entry = entry_of(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
-        if self.has_same(&shard, &set, &entry, &path).await? {
+        let entry = manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
+        if self.has_identical_file(&shard, &set, &entry, &path).await? {
             return inner.disk.remove_file(&path).await;
         }
-        self.watch(inner.disk.rename(&path, &shard.path(id)).await)?;
-        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
+        self.stop_on_write_error(inner.disk.rename(&path, &shard.path(id)).await)?;
+        self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
         manifest.files.insert(0, entry);
-        let taken = self.replace_files(&shard, &set, manifest).await;
-        self.watch(taken)?;
+        let result = self.replace_files(&shard, &set, manifest).await;
+        self.stop_on_write_error(result)?;
         shard.wants_plan.set(true);
-        self.note_schema_change();
+        self.record_schema_change();
         inner.background.raise();
         Ok(())
     }
 
     /// Returns the ID of this core's WAL and the sequence number up to which `shard` needs none of its
     /// entries.
-    pub fn replayed(&self, shard: ShardRef) -> (u64, u64) {
-        let needed_from = |wal: &Wal<D>| wal.low_water(shard.shard).unwrap_or(wal.last_sequence() + 1);
+    pub fn replay_position(&self, shard: ShardRef) -> (u64, u64) {
+        let needed_from = |wal: &Wal<D>| wal.low_watermark(shard.shard).unwrap_or(wal.last_sequence() + 1);
         (self.0.options.wal_id, self.0.wal.get().map_or(0, needed_from).saturating_sub(1))
     }
 
@@ -126,19 +126,23 @@ impl<D: Disk> Store<D> {
     /// `replayed` holds the [`replay_position`](Self::replay_position) of every core. If the shard was on
     /// this node before, the WALs may still contain its old writes and deletes, and the manifest that
     /// excluded them from replay is gone.
-    pub async fn take_copy(
+    pub async fn import_replica(
         &self,
         shard: ShardRef,
         copied: &Manifest,
         replayed: &[(u64, u64)],
         now_ns: u64,
     ) -> Result<()> {
-        let all =
-            Predicate { measurement: None, series: None, time: TimeRange::ALL, before: Some(copied.settled) };
+        let all = Predicate {
+            measurement: None,
+            series: None,
+            time: TimeRange::ALL,
+            before: Some(copied.watermark),
+        };
         let known: Vec<Predicate> =
             copied.tombstones.iter().map(|(predicate, _)| predicate.clone()).collect();
-        let not_about_copy: Vec<Predicate> = known.into_iter().chain([all]).collect();
-        for Predicate { measurement, series, time, before } in not_about_copy.iter().cloned() {
+        let source_deletes: Vec<Predicate> = known.into_iter().chain([all]).collect();
+        for Predicate { measurement, series, time, before } in source_deletes.iter().cloned() {
             if before.is_some_and(|before| before > (0, 0)) {
                 let request =
                     DeleteRequest { shards: vec![shard], measurement, series, time, version: before };
@@ -147,40 +151,40 @@ impl<D: Disk> Store<D> {
         }
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         // Flush these deletes so that a replay does not apply them to the imported files.
-        self.all_in_files(&shard).await?;
-        let _inside = inner.structure.enter().await;
+        self.flush_shard(&shard).await?;
+        let _guard = inner.structure_lock.lock().await;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*set.manifest).clone();
         let (mut entries, mut ids) = (Vec::with_capacity(copied.files.len()), HashMap::new());
         for file in &copied.files {
-            let id = self.take_incoming(&shard, &mut manifest, file.id).await?;
+            let id = self.install_incoming(&shard, &mut manifest, file.id).await?;
             ids.insert(file.id, id);
             entries.push(FileEntry { id, ..*file });
         }
         if entries.is_empty() {
-            self.watch(inner.disk.create_dir_all(&shard.folder).await)?;
+            self.stop_on_write_error(inner.disk.create_dir_all(&shard.dir).await)?;
         }
         replayed.iter().for_each(|(wal_id, sequence)| manifest.set_replayed(*wal_id, *sequence));
-        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
+        self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
         let mut all: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
         all.sort_unstable();
         for (predicate, files) in &mut manifest.tombstones {
-            if predicate.before > Some(copied.settled) && !not_about_copy.contains(predicate) {
+            if predicate.before > Some(copied.watermark) && !source_deletes.contains(predicate) {
                 files.extend(&all);
                 files.sort_unstable();
             }
         }
         manifest.files.splice(0..0, entries);
-        manifest.settled = manifest.settled.max(copied.settled);
+        manifest.watermark = manifest.watermark.max(copied.watermark);
         for (predicate, files) in &copied.tombstones {
             let mut files: Vec<u64> = files.iter().filter_map(|file| ids.get(file).copied()).collect();
             files.sort_unstable();
             manifest.tombstones.push((predicate.clone(), files));
         }
-        let taken = self.replace_files(&shard, &set, manifest).await;
-        self.watch(taken)?;
+        let result = self.replace_files(&shard, &set, manifest).await;
+        self.stop_on_write_error(result)?;
         shard.wants_plan.set(true);
-        self.note_schema_change();
+        self.record_schema_change();
         inner.background.raise();
         Ok(())
     }
@@ -191,14 +195,14 @@ impl<D: Disk> Store<D> {
     ///
     /// All values in the file have versions, as do all local values from the same period, so the higher
     /// version wins. Later local deletes are applied to the file.
-    pub async fn take_newer(&self, shard: ShardRef, copied: &Manifest) -> Result<()> {
+    pub async fn import_versions(&self, shard: ShardRef, copied: &Manifest) -> Result<()> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        let _inside = inner.structure.enter().await;
+        let _guard = inner.structure_lock.lock().await;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*set.manifest).clone();
         for file in &copied.files {
-            let id = self.take_incoming(&shard, &mut manifest, file.id).await?;
-            let floor = floor_of(&manifest.files);
+            let id = self.install_incoming(&shard, &mut manifest, file.id).await?;
+            let floor = version_floor(&manifest.files);
             manifest.files.push(FileEntry { id, floor, ..*file });
             let since = file.versions.map(|(min, _)| min);
             for (predicate, files) in &mut manifest.tombstones {
@@ -211,40 +215,40 @@ impl<D: Disk> Store<D> {
         if copied.files.is_empty() {
             return Ok(());
         }
-        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
-        let taken = self.replace_files(&shard, &set, manifest).await;
-        self.watch(taken)?;
+        self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
+        let result = self.replace_files(&shard, &set, manifest).await;
+        self.stop_on_write_error(result)?;
         shard.wants_plan.set(true);
-        self.note_schema_change();
+        self.record_schema_change();
         inner.background.raise();
         Ok(())
     }
 
     /// Syncs an incoming file and renames it to a new file ID of the shard. Returns that ID.
-    async fn take_incoming(&self, shard: &Shard<D>, manifest: &mut Manifest, name: u64) -> Result<u64> {
+    async fn install_incoming(&self, shard: &Shard<D>, manifest: &mut Manifest, name: u64) -> Result<u64> {
         let (inner, path) = (&*self.0, shard.incoming_path(name));
         let incoming = inner.disk.open(&path, OpenMode::Write).await?;
         let synced = incoming.sync().await;
         incoming.close().await?;
-        self.watch(synced)?;
+        self.stop_on_write_error(synced)?;
         let id = self.next_id(shard, manifest);
-        self.watch(inner.disk.rename(&path, &shard.path(id)).await)?;
+        self.stop_on_write_error(inner.disk.rename(&path, &shard.path(id)).await)?;
         Ok(id)
     }
 
     /// Returns whether the shard already has a file identical to the one at `path`. Comparing footers is
     /// enough, because a footer's checksums indirectly cover the whole file.
-    async fn has_same(
+    async fn has_identical_file(
         &self,
         shard: &Shard<D>,
         set: &FileSet<D>,
         entry: &FileEntry,
         path: &str,
     ) -> Result<bool> {
-        let alike = set.manifest.files.iter().filter(|file| {
+        let candidates = set.manifest.files.iter().filter(|file| {
             (file.bytes, file.rows, file.time_min) == (entry.bytes, entry.rows, entry.time_min)
         });
-        for file in alike {
+        for file in candidates {
             if self.footer(&shard.path(file.id)).await? == self.footer(path).await? {
                 return Ok(true);
             }
@@ -262,8 +266,8 @@ impl<D: Disk> Store<D> {
 
     pub(super) fn shard_for_files(&self, shard: ShardRef) -> Result<Rc<Shard<D>>> {
         let inner = &*self.0;
-        if let Some(refusal) = self.refusal() {
-            return Err(refusal);
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
         }
         if inner.is_closing.get() || inner.dropped.borrow().contains(&shard.shard) {
             return Err(Error::Closed);

@@ -39,30 +39,30 @@ use hashbrown::HashSet;
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, UnknownFields, Verdict};
-use crate::index::type_authority::{Damages, Registrar};
-use crate::journal::{Damage, JournalOptions, Progress, ReplayReport};
+use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, TypeCheck, UnknownFields};
+use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
+use crate::journal::{Corruption, JournalOptions, Progress, ReplayReport};
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
 use crate::pool::{PoolLimits, Pools};
 use crate::shard::{CacheSize, Shard, ShardView};
 use crate::stats::Stats;
-use crate::task::notify::{Gate, Signal};
-use crate::task::yield_budget::Pace;
+use crate::task::notify::{LocalMutex, Signal};
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::BlockCache;
 use crate::wal::{Wal, WalOptions};
-use background::Running;
+use background::RunningCompaction;
 use backlog::Backlog;
 use commit::Pending;
-use export::Outgoing;
+use export::Export;
 use removal::Removals;
-use replay::Orphan;
-use scrub::Scrubbing;
+use replay::OrphanWal;
+use scrub::ScrubState;
 
-pub use digest::{Content, ContentReader};
+pub use digest::{DigestReader, ShardDigest};
 pub use removal::RemovalNotice;
-pub use sweep::{LiveShards, Swept};
-pub use versions::MARK_ALONE;
-pub use wal_tail::Recent;
+pub use sweep::{LiveShards, SweepReport};
+pub use versions::STANDALONE_WATERMARK;
+pub use wal_tail::WalTail;
 
 /// The current location of a shard that a WAL entry refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct StoreOptions {
     /// Locates the shard of a WAL entry during replay.
     pub placement: Rc<dyn Fn(ShardRef) -> Placement>,
     /// Returns whether this core is the field type authority for a shard group.
-    pub is_registrar: Rc<dyn Fn(ShardGroupId) -> bool>,
+    pub is_type_authority: Rc<dyn Fn(ShardGroupId) -> bool>,
     pub pools: PoolLimits,
     /// A snapshot starts when the core's caches exceed this size, which is the node's limit divided by the
     /// number of cores.
@@ -113,7 +113,7 @@ pub struct StoreOptions {
     pub scrub_interval_ns: u64,
     /// The initial replication watermark; see [`Store::set_watermark`]. Must be 0 if the WALs may contain
     /// writes from other nodes, because those can be older than any other value.
-    pub mark: u64,
+    pub watermark: u64,
 }
 
 impl StoreOptions {
@@ -124,7 +124,7 @@ impl StoreOptions {
             wal_ids_replayed: vec![wal_id],
             shards: Vec::new(),
             placement: Rc::new(|_| Placement::Here),
-            is_registrar: Rc::new(|_| true),
+            is_type_authority: Rc::new(|_| true),
             pools: PoolLimits::split(bytes),
             cache_snapshot_bytes: 25 << 20,
             cache_cold_ns: 600 * 1_000_000_000,
@@ -135,7 +135,7 @@ impl StoreOptions {
             cold_codec: false,
             files_open_max: 1024,
             scrub_interval_ns: 0,
-            mark: MARK_ALONE,
+            watermark: STANDALONE_WATERMARK,
         }
     }
 }
@@ -143,12 +143,12 @@ impl StoreOptions {
 impl StoreOptions {
     /// Returns the options for every WAL that this core writes or replays.
     fn wal(&self) -> WalOptions {
-        let usual = JournalOptions::preallocated();
-        let segments_free_min = usual.free_bytes_min / usual.segment_bytes;
+        let defaults = JournalOptions::preallocated();
+        let segments_free_min = defaults.free_bytes_min / defaults.segment_bytes;
         let journal = JournalOptions {
             segment_bytes: self.wal_segment_bytes,
             free_bytes_min: segments_free_min * self.wal_segment_bytes,
-            ..usual
+            ..defaults
         };
         WalOptions { journal, live_bytes_max: self.wal_bytes_max }
     }
@@ -170,8 +170,8 @@ pub struct WriteOutcome {
     pub first: Option<(u32, DropReason)>,
 }
 
-impl From<Verdict> for WriteOutcome {
-    fn from(verdict: Verdict) -> Self {
+impl From<TypeCheck> for WriteOutcome {
+    fn from(verdict: TypeCheck) -> Self {
         let first =
             verdict.conflict.map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict)));
         Self { dropped: verdict.rows, first }
@@ -257,8 +257,8 @@ struct Inner<D: Disk> {
     /// The dropped shards whose files have all been removed.
     removed: RefCell<HashSet<ShardId>>,
     fields: Rc<RefCell<FieldTypes>>,
-    field_damages: Damages,
-    registrar: Registrar<D>,
+    field_corruptions: CorruptionLog,
+    type_authority: FieldTypeAuthority<D>,
     /// Writes and deletes waiting to be appended to the WAL, in arrival order.
     queue: RefCell<VecDeque<Pending>>,
     queued: Signal,
@@ -270,23 +270,23 @@ struct Inner<D: Disk> {
     applying: Cell<Option<(u64, Option<Version>)>>,
     backlog: RefCell<Backlog>,
     /// Raised when the backlog has been drained.
-    placed: Signal,
+    backlog_drained: Signal,
     /// Held by background steps and deletes while they change a shard's files or cache generations.
-    structure: Gate,
-    running: RefCell<Option<Running<D>>>,
+    structure_lock: LocalMutex,
+    compaction: RefCell<Option<RunningCompaction<D>>>,
     /// True while a step has temporarily taken the value out of `compaction`.
-    is_merging: Cell<bool>,
-    scrubbing: RefCell<Scrubbing<D>>,
+    is_compacting: Cell<bool>,
+    scrubbing: RefCell<ScrubState<D>>,
     /// Files that no manifest lists any more. They are removed once their last reader is gone.
     replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
     removals: Removals<D>,
     /// Files pinned by exports in progress.
-    outgoing: RefCell<Vec<Outgoing<D>>>,
+    exports: RefCell<Vec<Export<D>>>,
     /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
     /// replay.
-    unneeded: RefCell<Vec<(ShardId, u64)>>,
+    obsolete_entries: RefCell<Vec<(ShardId, u64)>>,
     /// WALs of cores that no longer exist, replayed but not yet retired.
-    orphans: RefCell<Vec<Orphan<D>>>,
+    orphan_wals: RefCell<Vec<OrphanWal<D>>>,
     /// Shards whose entries in this core's WAL belong to other cores.
     foreign_shards: RefCell<Vec<ShardId>>,
     /// Total size of all shard caches.
@@ -294,24 +294,24 @@ struct Inner<D: Disk> {
     background: Signal,
     /// The count of the `background` signal when the last step began.
     background_seen: Cell<u64>,
-    room: Signal,
+    capacity_freed: Signal,
     /// Number of writes waiting for `capacity_freed`.
-    room_wanted: Cell<usize>,
-    pace: Pace,
+    capacity_waiters: Cell<usize>,
+    yield_budget: YieldBudget,
     /// The error that made the store read-only.
-    refused: OnceCell<Error>,
+    read_only_error: OnceCell<Error>,
     /// Raised when a write or sync has failed.
-    refusal: Signal,
+    became_read_only: Signal,
     /// Set when closing begins. New writes are rejected from then on.
     is_closing: Cell<bool>,
     /// Set when closing has finished. All work stops.
     is_closed: Cell<bool>,
     now_ns: Cell<u64>,
     /// See [`Store::set_watermark`].
-    mark: Cell<u64>,
+    watermark: Cell<u64>,
     joining: RefCell<HashSet<ShardId>>,
-    moments: RefCell<wal_tail::Moments>,
-    inherited: RefCell<wal_tail::Inherited>,
+    clock_index: RefCell<wal_tail::ClockIndex>,
+    inherited: RefCell<wal_tail::InheritedWrites>,
     /// The highest HLC timestamp in the WALs replayed at startup.
     replayed_clock: Cell<u64>,
     /// When this core's WAL was last written.
@@ -327,16 +327,16 @@ impl<D: Disk> Store<D> {
     /// Opens the store and replays its WALs. Also returns the WAL entries that belong to other cores.
     pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
         let pools = Pools::new(options.pools);
-        let mark = options.mark;
+        let watermark = options.watermark;
         let shards = options.shards.iter().map(|shard| (shard.shard, Rc::new(Shard::new(*shard)))).collect();
         let fields = Rc::new(RefCell::new(FieldTypes::new()));
-        let field_damages = Damages::default();
+        let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
             block_cache: BlockCache::new(options.pools.block_cache_bytes as usize),
-            registrar: Registrar::new(
+            type_authority: FieldTypeAuthority::new(
                 disk.clone(),
                 fields.clone(),
-                field_damages.clone(),
+                field_corruptions.clone(),
                 options.files_open_max,
             ),
             disk,
@@ -347,38 +347,38 @@ impl<D: Disk> Store<D> {
             dropped: RefCell::new(HashSet::new()),
             removed: RefCell::default(),
             fields,
-            field_damages,
+            field_corruptions,
             queue: RefCell::new(VecDeque::new()),
             queued: Signal::new(),
             is_committing: Cell::new(false),
             committed: Signal::new(),
             applying: Cell::new(None),
             backlog: RefCell::default(),
-            placed: Signal::new(),
-            structure: Gate::new(),
-            running: RefCell::new(None),
-            is_merging: Cell::new(false),
+            backlog_drained: Signal::new(),
+            structure_lock: LocalMutex::new(),
+            compaction: RefCell::new(None),
+            is_compacting: Cell::new(false),
             scrubbing: RefCell::default(),
             replaced: RefCell::new(Vec::new()),
             removals: Removals::default(),
-            outgoing: RefCell::new(Vec::new()),
-            unneeded: RefCell::new(Vec::new()),
-            orphans: RefCell::new(Vec::new()),
+            exports: RefCell::new(Vec::new()),
+            obsolete_entries: RefCell::new(Vec::new()),
+            orphan_wals: RefCell::new(Vec::new()),
             foreign_shards: RefCell::new(Vec::new()),
             cached: Cell::default(),
             background: Signal::new(),
             background_seen: Cell::new(0),
-            room: Signal::new(),
-            room_wanted: Cell::new(0),
-            pace: Pace::new(),
-            refused: OnceCell::new(),
-            refusal: Signal::new(),
+            capacity_freed: Signal::new(),
+            capacity_waiters: Cell::new(0),
+            yield_budget: YieldBudget::new(),
+            read_only_error: OnceCell::new(),
+            became_read_only: Signal::new(),
             is_closing: Cell::new(false),
             is_closed: Cell::new(false),
             now_ns: Cell::new(0),
-            mark: Cell::new(mark),
+            watermark: Cell::new(watermark),
             joining: RefCell::default(),
-            moments: RefCell::default(),
+            clock_index: RefCell::default(),
             inherited: RefCell::default(),
             replayed_clock: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
@@ -386,7 +386,7 @@ impl<D: Disk> Store<D> {
             schema_changes: Cell::new(0),
             stats: RefCell::new(Stats::default()),
         }));
-        store.set_mark(mark);
+        store.set_watermark(watermark);
         store.0.block_cache.open_files().set_max(store.0.options.files_open_max);
         let foreign = store.replay().await?;
         Ok((store, foreign))
@@ -405,12 +405,12 @@ impl<D: Disk> Store<D> {
     pub async fn register_fields(
         &self,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        if let Some(refusal) = self.refusal() {
-            return Err(refusal);
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
         }
-        self.watch(self.0.registrar.register(group, &asked).await)
+        self.stop_on_write_error(self.0.type_authority.register(group, &requested).await)
     }
 
     /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.
@@ -419,9 +419,9 @@ impl<D: Disk> Store<D> {
     pub async fn known_fields(
         &self,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        self.0.registrar.known(group, asked).await
+        self.0.type_authority.existing_types(group, requested).await
     }
 
     /// Returns this core's copy of the field types, so that callers can validate batches before writing them.
@@ -431,7 +431,7 @@ impl<D: Disk> Store<D> {
 
     /// Caches definitions returned by the field type authority.
     pub fn learn_fields(&self, group: ShardGroupId, definitions: &[FieldDefinition]) {
-        self.0.fields.borrow_mut().learn(group, definitions);
+        self.0.fields.borrow_mut().insert(group, definitions);
     }
 
     /// Removes a measurement's field types from a shard group. On the field type authority, the removal is
@@ -439,10 +439,11 @@ impl<D: Disk> Store<D> {
     ///
     /// Call this on every core after [`Store::delete`] has removed the measurement's last series.
     pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
-        if (self.0.options.is_registrar)(group) {
-            return self.watch(self.0.registrar.forget(group, measurement).await);
+        if (self.0.options.is_type_authority)(group) {
+            return self
+                .stop_on_write_error(self.0.type_authority.remove_measurement(group, measurement).await);
         }
-        self.0.fields.borrow_mut().forget_measurement(group, measurement);
+        self.0.fields.borrow_mut().remove_measurement(group, measurement);
         Ok(())
     }
 
@@ -462,14 +463,14 @@ impl<D: Disk> Store<D> {
         self.0.schema_changes.get()
     }
 
-    fn note_schema_change(&self) {
+    fn record_schema_change(&self) {
         self.0.schema_changes.set(self.0.schema_changes.get() + 1);
     }
 
     /// Returns views for scanning `shards`, skipping dropped ones. All of the shards must belong to this
     /// core.
     pub async fn views(&self, shards: &[ShardRef]) -> Result<Vec<ShardView<D>>> {
-        self.placed().await?;
+        self.wait_for_backlog().await?;
         let mut views = Vec::with_capacity(shards.len());
         for shard in shards {
             // A shard may have files even if it has not been written since startup; see `Placement::Unknown`.
@@ -492,8 +493,8 @@ impl<D: Disk> Store<D> {
 
     /// Returns the corruption found in field type journals since the last call. The caller must report it to
     /// the operator.
-    pub fn take_damages(&self) -> Vec<Damage> {
-        self.0.field_damages.take()
+    pub fn take_field_corruptions(&self) -> Vec<Corruption> {
+        self.0.field_corruptions.take()
     }
 
     pub fn stats(&self) -> Stats {
@@ -508,7 +509,7 @@ impl<D: Disk> Store<D> {
             stats.cache_bytes_now += size.row_bytes;
             stats.index_bytes_now += size.index_bytes;
             stats.series_active_now += cache.index().borrow().len() as u64;
-            if let Some(set) = shard.known_files() {
+            if let Some(set) = shard.loaded_files() {
                 stats.shards_open_now += u64::from(set.files.iter().any(|file| file.is_open()));
                 stats.tsm_files_now += set.files.len() as u64;
                 stats.tsm_bytes_now += set.files.iter().map(|file| file.entry.bytes).sum::<u64>();
@@ -518,20 +519,20 @@ impl<D: Disk> Store<D> {
         let pools = &inner.pools;
         stats.write_pool_used_now = pools.write.used();
         stats.write_pool_max_now = pools.write.max();
-        stats.write_pool_refused = pools.write.history().1;
+        stats.write_pool_refused = pools.write.peak_and_rejections().1;
         stats.index_pool_used_now = pools.index.used();
         stats.index_pool_max_now = pools.index.max();
-        stats.index_pool_refused = pools.index.history().1;
+        stats.index_pool_refused = pools.index.peak_and_rejections().1;
         stats.query_pool_used_now = pools.query.used();
         stats.query_pool_max_now = pools.query.max();
-        stats.query_pool_refused = pools.query.history().1;
+        stats.query_pool_refused = pools.query.peak_and_rejections().1;
         stats.compaction_pool_used_now = pools.compaction.used();
         stats.compaction_pool_max_now = pools.compaction.max();
-        stats.compaction_pool_peak_now = pools.compaction.history().0;
+        stats.compaction_pool_peak_now = pools.compaction.peak_and_rejections().0;
         stats.block_cache_bytes_now = inner.block_cache.bytes() as u64;
         stats.block_cache_max_now = pools.block_cache.max();
         (stats.block_cache_hits, stats.block_cache_misses) = inner.block_cache.hits_and_misses();
-        stats.compactions_now = u64::from(inner.is_merging.get() || inner.running.borrow().is_some());
+        stats.compactions_now = u64::from(inner.is_compacting.get() || inner.compaction.borrow().is_some());
         let queue = inner.queue.borrow();
         stats.commit_queue_now = queue.len() as u64;
         stats.commit_queue_bytes_now = queue.iter().map(Pending::bytes).sum();
@@ -555,32 +556,32 @@ impl<D: Disk> Store<D> {
 
     /// Returns the error that made the store read-only, if any. Reads still work, and a restart replays the
     /// WAL.
-    pub fn refusal(&self) -> Option<Error> {
-        self.0.refused.get().cloned().or_else(|| self.0.wal.get().and_then(Wal::refusal))
+    pub fn read_only_error(&self) -> Option<Error> {
+        self.0.read_only_error.get().cloned().or_else(|| self.0.wal.get().and_then(Wal::write_error))
     }
 
     /// Makes the store read-only after a disk write has failed on this or another core.
-    pub fn refuse(&self, reason: &Error) {
-        let refusal = match reason {
+    pub fn set_read_only(&self, reason: &Error) {
+        let read_only = match reason {
             Error::ReadOnly { .. } => reason.clone(),
             error => Error::ReadOnly { reason: error.to_string() },
         };
-        if self.0.refused.set(refusal).is_ok() {
-            self.0.refusal.raise();
+        if self.0.read_only_error.set(read_only).is_ok() {
+            self.0.became_read_only.raise();
         }
     }
 
     /// Waits until the store becomes read-only and returns the reason.
-    pub async fn refused(&self) -> Error {
-        self.0.refusal.until(|| self.0.refused.get().is_some()).await;
-        self.0.refused.get().cloned().unwrap_or(Error::Closed)
+    pub async fn wait_until_read_only(&self) -> Error {
+        self.0.became_read_only.until(|| self.0.read_only_error.get().is_some()).await;
+        self.0.read_only_error.get().cloned().unwrap_or(Error::Closed)
     }
 
     /// Passes `result` through, and makes the store read-only if it is a failed write or sync.
-    fn watch<T>(&self, result: Result<T>) -> Result<T> {
+    fn stop_on_write_error<T>(&self, result: Result<T>) -> Result<T> {
         result.inspect_err(|error| {
             if error.is_failed_write() {
-                self.refuse(error);
+                self.set_read_only(error);
             }
         })
     }
@@ -589,19 +590,19 @@ impl<D: Disk> Store<D> {
     /// the disk is low on space.
     pub async fn check_writable(&self) -> Result<()> {
         let inner = &*self.0;
-        if let Some(refusal) = self.refusal() {
-            return Err(refusal);
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
         }
         if inner.is_closing.get() {
             return Err(Error::Closed);
         }
         for pool in [&inner.pools.write, &inner.pools.index] {
             if pool.is_full() {
-                return Err(pool.full());
+                return Err(pool.full_error());
             }
         }
         match inner.wal.get() {
-            Some(wal) => wal.check_room().await,
+            Some(wal) => wal.check_free_space().await,
             None => Err(Error::Closed),
         }
     }
@@ -616,7 +617,7 @@ impl<D: Disk> Store<D> {
         inner.committed.until(|| inner.queue.borrow().is_empty() && !inner.is_committing.get()).await;
         let result = self.close_files(snapshot).await;
         inner.is_closed.set(true);
-        inner.placed.raise();
+        inner.backlog_drained.raise();
         inner.queued.raise();
         inner.background.raise();
         let closed = match inner.wal.get() {
@@ -628,21 +629,21 @@ impl<D: Disk> Store<D> {
 
     async fn close_files(&self, snapshot: bool) -> Result<()> {
         let inner = &*self.0;
-        if snapshot && self.refusal().is_none() {
-            self.placed().await?;
+        if snapshot && self.read_only_error().is_none() {
+            self.wait_for_backlog().await?;
         }
-        let _inside = inner.structure.enter().await;
-        let running = inner.running.borrow_mut().take();
+        let _guard = inner.structure_lock.lock().await;
+        let running = inner.compaction.borrow_mut().take();
         if let Some(running) = running {
             running.merge.abandon().await?;
         }
-        if snapshot && self.refusal().is_none() {
+        if snapshot && self.read_only_error().is_none() {
             let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
             for shard in shards.iter().filter(|shard| shard.needs_snapshot()) {
                 self.snapshot(shard).await?;
             }
         }
-        inner.registrar.close().await
+        inner.type_authority.close().await
     }
 
     /// Updates the pool accounting to match the shard's current cache size.
@@ -658,9 +659,9 @@ impl<D: Disk> Store<D> {
         let before = shard.charged.replace(now);
         let inner = &*self.0;
         inner.pools.write.charge(now.row_bytes);
-        inner.pools.write.give_back(before.row_bytes);
+        inner.pools.write.release(before.row_bytes);
         inner.pools.index.charge(now.index_bytes);
-        inner.pools.index.give_back(before.index_bytes);
+        inner.pools.index.release(before.index_bytes);
         let total = inner.cached.get();
         inner.cached.set(CacheSize {
             rows: total.rows + now.rows - before.rows,

@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::Store;
-use crate::disk::{Disk, Removed};
+use crate::disk::{Disk, RemovalOutcome};
 use crate::error::{Error, Result};
 use crate::model::ShardRef;
 use crate::shard::{Shard, remove_directory};
@@ -61,17 +61,17 @@ impl<D: Disk> Store<D> {
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
         inner.dropped.borrow_mut().insert(shard.shard);
         dropped.is_dropped.set(true);
-        self.note_schema_change();
-        let _inside = inner.structure.enter().await;
+        self.record_schema_change();
+        let _guard = inner.structure_lock.lock().await;
         self.uncharge(&dropped);
         self.forget_in_wal(shard.shard);
-        self.release_outgoing(shard.shard);
+        self.cancel_exports(shard.shard);
         inner.stats.borrow_mut().shards_dropped += 1;
-        inner.room.raise();
+        inner.capacity_freed.raise();
         inner.removals.shards.borrow_mut().push(dropped);
         inner.background.raise();
-        self.watch(self.abandon_merge_of(shard.shard).await)?;
-        self.watch(self.remove_unused(inner.now_ns.get()).await)
+        self.stop_on_write_error(self.cancel_compaction(shard.shard).await)?;
+        self.stop_on_write_error(self.remove_unused(inner.now_ns.get()).await)
     }
 
     /// Returns the notices since the last call.
@@ -79,7 +79,7 @@ impl<D: Disk> Store<D> {
         self.0.removals.notices.take()
     }
 
-    pub(super) fn note_removal(&self, notice: RemovalNotice) {
+    pub(super) fn push_removal_notice(&self, notice: RemovalNotice) {
         let mut notices = self.0.removals.notices.borrow_mut();
         if notices.len() < NOTICES_MAX {
             notices.push(notice);
@@ -98,7 +98,7 @@ impl<D: Disk> Store<D> {
         }
         if now_ns >= removals.report_ns.get() {
             removals.report_ns.set(now_ns.saturating_add(REPORT_NS));
-            self.note_removal(RemovalNotice::Failed(error));
+            self.push_removal_notice(RemovalNotice::Failed(error));
         }
         Ok(())
     }
@@ -120,7 +120,7 @@ impl<D: Disk> Store<D> {
             Some(_) => {
                 inner.removals.retry_ns.set(None);
                 if let Some(wal) = inner.wal.get() {
-                    wal.request_upkeep();
+                    wal.request_maintenance();
                 }
             }
             None => {}
@@ -147,16 +147,18 @@ impl<D: Disk> Store<D> {
         let unused: Vec<_> =
             inner.removals.shards.borrow_mut().extract_if(.., |shard| !self.is_in_use(shard)).collect();
         for shard in unused {
-            for file in shard.known_files().iter().flat_map(|set| set.files.iter()) {
+            for file in shard.loaded_files().iter().flat_map(|set| set.files.iter()) {
                 file.close().await;
             }
-            match remove_directory(&inner.disk, &shard.folder).await {
+            match remove_directory(&inner.disk, &shard.dir).await {
                 Ok(removed) => {
-                    if removed == Removed::ExceptForeignFiles {
-                        self.note_removal(RemovalNotice::ForeignFiles { directory: shard.folder.clone() });
+                    if removed == RemovalOutcome::ForeignFilesRemain {
+                        self.push_removal_notice(RemovalNotice::ForeignFiles {
+                            directory: shard.dir.clone(),
+                        });
                     }
                     inner.removed.borrow_mut().insert(shard.id);
-                    self.let_back();
+                    self.readmit_joining_shards();
                 }
                 Err(error) => {
                     inner.removals.shards.borrow_mut().push(shard);
@@ -169,10 +171,9 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether anything may still read, create or remove a file of a dropped shard.
     fn is_in_use(&self, shard: &Rc<Shard<D>>) -> bool {
-        let is_of_shard =
-            |path: &str| path.rsplit_once('/').is_some_and(|(folder, _)| folder == shard.folder);
+        let is_in_shard_dir = |path: &str| path.rsplit_once('/').is_some_and(|(dir, _)| dir == shard.dir);
         Rc::strong_count(shard) > 1
             || shard.has_shared_files()
-            || self.0.replaced.borrow().iter().any(|file| is_of_shard(file.path()))
+            || self.0.replaced.borrow().iter().any(|file| is_in_shard_dir(file.path()))
     }
 }

@@ -8,7 +8,7 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
-use super::backlog::Found;
+use super::backlog::UnflushedEntries;
 use super::{EntryKind, ForeignEntry, Placement, RemovalNotice, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
@@ -17,15 +17,15 @@ use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef};
-use crate::task::join::together;
+use crate::task::join::join_all;
 use crate::wal::{Entry, WalReplay};
 
 /// Number of directories to read concurrently. Each takes several disk round trips, and a node may have
 /// thousands. Opening a manifest briefly takes two file descriptors, so a core needs twice this many.
-pub(super) const FOLDERS_AT_ONCE: usize = 16;
+pub(super) const CONCURRENT_DIR_READS: usize = 16;
 
 /// Returns the kind and body of an entry.
-pub(super) fn parts<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
+pub(super) fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
     match entry {
         Entry::Write { batch, .. } => (EntryKind::Write, batch),
         Entry::Delete { body, .. } => (EntryKind::Delete, body),
@@ -34,7 +34,7 @@ pub(super) fn parts<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
 }
 
 /// The fully replayed WAL of a core that no longer exists.
-pub(super) struct Orphan<D: Disk> {
+pub(super) struct OrphanWal<D: Disk> {
     wal_id: u64,
     replay: WalReplay<D>,
 }
@@ -45,33 +45,33 @@ impl<D: Disk> Store<D> {
         self.read_manifests().await?;
         let mut foreign = Vec::new();
         let own = inner.options.wal_id;
-        let mut found = Found::default();
-        let replay = self.read_wal(own, &mut foreign, Some(&mut found)).await?;
-        let known = self.highest_known(own).await?;
+        let mut unflushed = UnflushedEntries::default();
+        let replay = self.read_wal(own, &mut foreign, Some(&mut unflushed)).await?;
+        let known = self.highest_flushed_sequence(own).await?;
         let (wal, report) = replay.finish(known).await?;
-        self.note_replay(own, &report);
+        self.record_replay(own, &report);
         for shard in inner.shards.borrow().values() {
-            if let Some(set) = shard.known_files() {
-                wal.snapshotted(shard.id, set.manifest.replayed_up_to(own));
+            if let Some(set) = shard.loaded_files() {
+                wal.mark_snapshotted(shard.id, set.manifest.replayed_up_to(own));
             }
         }
-        for (shard, sequence) in inner.unneeded.take() {
-            wal.snapshotted(shard, sequence);
+        for (shard, sequence) in inner.obsolete_entries.take() {
+            wal.mark_snapshotted(shard, sequence);
         }
         *inner.foreign_shards.borrow_mut() = foreign.iter().map(|entry| entry.shard.shard).collect();
         let _ = inner.wal.set(wal);
         let orphan_ids: Vec<u64> =
             inner.options.wal_ids_replayed.iter().copied().filter(|wal_id| *wal_id != own).collect();
-        let is_plain = !found.has_others && foreign.is_empty() && orphan_ids.is_empty();
-        self.put_off(found);
-        if !is_plain {
-            self.place().await;
-            self.placed().await?;
+        let can_defer = !unflushed.has_non_writes && foreign.is_empty() && orphan_ids.is_empty();
+        self.defer_replay(unflushed);
+        if !can_defer {
+            self.drain_backlog().await;
+            self.wait_for_backlog().await?;
         }
         for wal_id in orphan_ids {
             let replay = self.read_wal(wal_id, &mut foreign, None).await?;
-            self.note_replay(wal_id, replay.report());
-            inner.orphans.borrow_mut().push(Orphan { wal_id, replay });
+            self.record_replay(wal_id, replay.report());
+            inner.orphan_wals.borrow_mut().push(OrphanWal { wal_id, replay });
         }
         // Entries from orphaned WALs are not in this core's WAL, so a snapshot must make them durable.
         self.snapshot_adopted().await?;
@@ -85,21 +85,21 @@ impl<D: Disk> Store<D> {
     async fn read_manifests(&self) -> Result<()> {
         let inner = &*self.0;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
-        for shards in shards.chunks(FOLDERS_AT_ONCE) {
+        for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let reading = shards.iter().map(|shard| shard.file_set(&inner.disk, &inner.block_cache));
-            together(reading.collect()).await.into_iter().try_for_each(|set| set.map(drop))?;
+            join_all(reading.collect()).await.into_iter().try_for_each(|set| set.map(drop))?;
         }
         for path in shards.iter().flat_map(|shard| shard.orphans.take()) {
-            self.note_removal(RemovalNotice::Orphan { path });
+            self.push_removal_notice(RemovalNotice::Orphan { path });
         }
         Ok(())
     }
 
-    fn note_replay(&self, wal_id: u64, report: &ReplayReport) {
+    fn record_replay(&self, wal_id: u64, report: &ReplayReport) {
         let inner = &*self.0;
         let mut stats = inner.stats.borrow_mut();
         stats.wal_records_replayed += report.records;
-        stats.wal_damages += report.damages.len() as u64 + report.damages_unlisted;
+        stats.wal_corruptions += report.corruptions.len() as u64 + report.corruptions_unlisted;
         inner.replays.borrow_mut().push(ReplayedWal { wal_id, report: report.clone() });
     }
 
@@ -109,34 +109,34 @@ impl<D: Disk> Store<D> {
         &self,
         wal_id: u64,
         foreign: &mut Vec<ForeignEntry>,
-        mut found: Option<&mut Found>,
+        mut unflushed: Option<&mut UnflushedEntries>,
     ) -> Result<WalReplay<D>> {
         let inner = &*self.0;
         let mut replay = WalReplay::open(inner.disk.clone(), wal_id, inner.options.wal()).await?;
         let mut copied = Vec::new();
         while let Some(group) = replay.next().await? {
             let sequence = group.sequence;
-            if let Some(found) = &mut found {
-                found.begin_record();
+            if let Some(unflushed) = &mut unflushed {
+                unflushed.begin_record();
             }
             for entry in &group.entries {
                 let shard = ShardRef { shard: entry.shard(), group: entry.group() };
-                let (kind, body) = parts(entry);
+                let (kind, body) = kind_and_body(entry);
                 inner.stats.borrow_mut().wal_entries_replayed += 1;
                 if let Entry::Write { batch, .. } = entry {
-                    let clock = Batch::version_of(batch).map_or(0, |(clock, _)| clock);
+                    let clock = Batch::peek_version(batch).map_or(0, |(clock, _)| clock);
                     inner.replayed_clock.set(inner.replayed_clock.get().max(clock));
                     if self.has_peers() && wal_id != inner.options.wal_id {
-                        inner.inherited.borrow_mut().note(shard, batch);
+                        inner.inherited.borrow_mut().insert(shard, batch);
                     }
                 }
                 match (inner.options.placement)(shard) {
                     Placement::Here => {
-                        if let Some(found) = &mut found {
+                        if let Some(unflushed) = &mut unflushed {
                             if self.is_needed(shard, wal_id, sequence).await? {
-                                self.learn_types(shard.group).await?;
-                                found.note(sequence, body.len());
-                                found.has_others |= kind != EntryKind::Write;
+                                self.load_field_types(shard.group).await?;
+                                unflushed.add_entry(sequence, body.len());
+                                unflushed.has_non_writes |= kind != EntryKind::Write;
                             }
                             continue;
                         }
@@ -148,12 +148,12 @@ impl<D: Disk> Store<D> {
                         foreign.push(ForeignEntry { shard, wal_id, sequence, kind, body: body.to_vec() });
                     }
                     Placement::Gone if wal_id == inner.options.wal_id => {
-                        inner.unneeded.borrow_mut().push((shard.shard, sequence));
+                        inner.obsolete_entries.borrow_mut().push((shard.shard, sequence));
                     }
                     Placement::Gone => {}
                 }
             }
-            self.make_room().await?;
+            self.snapshot_while_over_limit().await?;
             (inner.options.on_replay)(wal_id, replay.progress());
             // Yield so that the read-ahead for the next segment is submitted to the disk.
             futures_lite::future::yield_now().await;
@@ -173,12 +173,12 @@ impl<D: Disk> Store<D> {
     }
 
     /// Loads a shard group's field types unless they are already loaded.
-    async fn learn_types(&self, group: ShardGroupId) -> Result<()> {
+    async fn load_field_types(&self, group: ShardGroupId) -> Result<()> {
         let inner = &*self.0;
-        if inner.fields.borrow().knows_group(group) {
+        if inner.fields.borrow().contains_group(group) {
             return Ok(());
         }
-        read_types(&inner.disk, &inner.fields, &inner.field_damages, group).await
+        read_types(&inner.disk, &inner.fields, &inner.field_corruptions, group).await
     }
 
     /// Applies one entry unless the shard's files already contain it. Returns `body` so that the caller can
@@ -196,14 +196,14 @@ impl<D: Disk> Store<D> {
             return Ok(body);
         }
         let malformed = |what: &str| Error::Corrupted {
-            file: crate::wal::folder(wal_id),
+            file: crate::wal::dir(wal_id),
             offset: 0,
             what: format!("record {sequence}: {what}"),
         };
         match kind {
             EntryKind::Write => {
                 let mut batch = Batch::from_bytes(body).map_err(|error| malformed(error.0))?;
-                self.learn_types(shard.group).await?;
+                self.load_field_types(shard.group).await?;
                 if inner.dropped.borrow().contains(&shard.shard) {
                     return Ok(batch.into_bytes());
                 }
@@ -222,7 +222,7 @@ impl<D: Disk> Store<D> {
                 let predicate = predicate_from_bytes(&body)?;
                 let tombstone = Tombstone::new(predicate, Vec::new())?;
                 let shard = self.shard(shard);
-                shard.note_delete(wal_id, sequence, tombstone.predicate.before);
+                shard.record_delete(wal_id, sequence, tombstone.predicate.before);
                 self.delete_from_cache(&shard, &tombstone).await;
                 self.mask_files(&shard, &tombstone.predicate).await?;
             }
@@ -239,7 +239,7 @@ impl<D: Disk> Store<D> {
     /// the caches.
     ///
     /// Call this only between records. A manifest can only mark whole records as flushed.
-    pub(super) async fn make_room(&self) -> Result<()> {
+    pub(super) async fn snapshot_while_over_limit(&self) -> Result<()> {
         let inner = &*self.0;
         let bytes_max = inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2;
         while inner.cached.get().row_bytes > bytes_max {
@@ -251,7 +251,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the highest sequence number of a WAL that any of this core's manifests refers to.
-    async fn highest_known(&self, wal_id: u64) -> Result<u64> {
+    async fn highest_flushed_sequence(&self, wal_id: u64) -> Result<u64> {
         let inner = &*self.0;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
         let mut known = 0;
@@ -274,27 +274,27 @@ impl<D: Disk> Store<D> {
 
     /// Durably applies entries that another core found for this core's shards.
     pub async fn adopt(&self, entries: Vec<ForeignEntry>) -> Result<()> {
-        self.place().await;
-        self.placed().await?;
-        let _inside = self.0.structure.enter().await;
+        self.drain_backlog().await;
+        self.wait_for_backlog().await?;
+        let _guard = self.0.structure_lock.lock().await;
         let is_unknown = |shard: &ShardRef| (self.0.options.placement)(*shard) == Placement::Unknown;
         let unknown: Vec<ShardRef> = entries.iter().map(|entry| entry.shard).filter(is_unknown).collect();
         for record in entries.chunk_by(|a, b| (a.wal_id, a.sequence) == (b.wal_id, b.sequence)) {
             for ForeignEntry { shard, wal_id, sequence, kind, body } in record {
                 self.replay_entry(*shard, *kind, body.clone(), *wal_id, *sequence).await?;
             }
-            self.make_room().await?;
+            self.snapshot_while_over_limit().await?;
         }
-        self.note_schema_change();
+        self.record_schema_change();
         self.snapshot_adopted().await?;
         for shard in unknown {
-            self.leave_in_files(shard).await?;
+            self.flush_and_unload(shard).await?;
         }
         Ok(())
     }
 
     /// Snapshots a shard and unloads it. Its future owner will find the files.
-    async fn leave_in_files(&self, shard: ShardRef) -> Result<()> {
+    async fn flush_and_unload(&self, shard: ShardRef) -> Result<()> {
         let known = self.0.shards.borrow().get(&shard.shard).cloned();
         let Some(shard) = known else { return Ok(()) };
         if shard.needs_snapshot() {
@@ -315,9 +315,9 @@ impl<D: Disk> Store<D> {
                 wal.forget_shard(shard);
             }
         }
-        let orphans: Vec<_> = inner.orphans.borrow_mut().drain(..).collect();
+        let orphans: Vec<_> = inner.orphan_wals.borrow_mut().drain(..).collect();
         for orphan in orphans {
-            let known = self.highest_known(orphan.wal_id).await?;
+            let known = self.highest_flushed_sequence(orphan.wal_id).await?;
             orphan.replay.retire(known).await?;
         }
         Ok(())

@@ -14,17 +14,17 @@ use crate::tsm::Scrub;
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
 const BYTES_PER_SECOND: u64 = 4 << 20;
 /// Smaller chunks count as this size for rate limiting.
-const PIECE_BYTES_MIN: u64 = 4 << 10;
+const CHUNK_BYTES_MIN: u64 = 4 << 10;
 /// Approximate cost of looking up a shard's files.
-const LOOKED_UP_NS: u64 = 1_000;
+const LOOKUP_NS: u64 = 1_000;
 /// Delay before the first scrub, because the core is busy after startup.
-const FIRST_NS: u64 = 3600 * 1_000_000_000;
+const INITIAL_DELAY_NS: u64 = 3600 * 1_000_000_000;
 /// Maximum number of unread corruption errors. Further errors are only counted, because a failing disk can
 /// produce thousands.
-const DAMAGES_MAX: usize = 100;
+const ERRORS_MAX: usize = 100;
 
 /// The progress of the current scrub and the time of its next step.
-pub(super) struct Scrubbing<D: Disk> {
+pub(super) struct ScrubState<D: Disk> {
     /// When the next chunk is due. `None` before the first call to `scrub`.
     due_ns: Option<u64>,
     is_running: bool,
@@ -34,13 +34,13 @@ pub(super) struct Scrubbing<D: Disk> {
     files: Vec<u64>,
     shard: Option<ShardId>,
     file: Option<Scrub<D>>,
-    damages: VecDeque<Error>,
+    errors: VecDeque<Error>,
 }
 
-impl<D: Disk> Default for Scrubbing<D> {
+impl<D: Disk> Default for ScrubState<D> {
     fn default() -> Self {
-        let (due_ns, is_running, shards, files, shard, damages) = Default::default();
-        Self { due_ns, is_running, shards, files, shard, file: None, damages }
+        let (due_ns, is_running, shards, files, shard, errors) = Default::default();
+        Self { due_ns, is_running, shards, files, shard, file: None, errors }
     }
 }
 
@@ -60,16 +60,17 @@ impl<D: Disk> Store<D> {
         // Only background steps call this, one at a time. If a step is canceled, the state is lost and the
         // next scrub starts from the beginning.
         let mut scrubbing = inner.scrubbing.take();
-        let due_ns = *scrubbing.due_ns.get_or_insert(now_ns.saturating_add(FIRST_NS.min(interval_ns)));
+        let due_ns =
+            *scrubbing.due_ns.get_or_insert(now_ns.saturating_add(INITIAL_DELAY_NS.min(interval_ns)));
         let is_due = now_ns >= due_ns;
         if is_due {
-            let wait_ns = match self.scrub_piece(&mut scrubbing).await {
+            let wait_ns = match self.scrub_chunk(&mut scrubbing).await {
                 None => {
                     scrubbing.is_running = false;
                     inner.stats.borrow_mut().scrubs += 1;
                     interval_ns
                 }
-                Some(checked) => self.note_piece(&mut scrubbing, checked),
+                Some(checked) => self.record_chunk(&mut scrubbing, checked),
             };
             scrubbing.due_ns = Some(now_ns.saturating_add(wait_ns));
         }
@@ -78,7 +79,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Verifies the next chunk and returns its size, or `None` when the scrub is complete.
-    async fn scrub_piece(&self, scrubbing: &mut Scrubbing<D>) -> Option<Result<u64>> {
+    async fn scrub_chunk(&self, scrubbing: &mut ScrubState<D>) -> Option<Result<u64>> {
         let inner = &*self.0;
         if !scrubbing.is_running {
             scrubbing.is_running = true;
@@ -87,7 +88,7 @@ impl<D: Disk> Store<D> {
         }
         loop {
             if let Some(file) = &mut scrubbing.file {
-                if let Some(checked) = file.step(&inner.pace).await {
+                if let Some(checked) = file.step(&inner.yield_budget).await {
                     return Some(checked);
                 }
                 scrubbing.file = None;
@@ -98,7 +99,7 @@ impl<D: Disk> Store<D> {
                 scrubbing.shard = Some(scrubbing.shards.pop()?);
             }
             // There may be thousands of shards without files.
-            inner.pace.spent(LOOKED_UP_NS).await;
+            inner.yield_budget.consume(LOOKUP_NS).await;
             // Skip shards and files that were dropped or compacted since the scrub began.
             let shard = scrubbing.shard.and_then(|shard| inner.shards.borrow().get(&shard).cloned());
             let Some(shard) = shard else {
@@ -114,7 +115,7 @@ impl<D: Disk> Store<D> {
                 continue;
             };
             let Some(file) = files.iter().find(|file| file.entry.id == next) else { continue };
-            match file.reader_for_once().await {
+            match file.temporary_reader().await {
                 Ok(reader) => scrubbing.file = Some(Scrub::new(reader)),
                 Err(error) => return Some(Err(error)),
             }
@@ -122,33 +123,34 @@ impl<D: Disk> Store<D> {
     }
 
     /// Records the result for a chunk and returns the nanoseconds to wait before the next one.
-    fn note_piece(&self, scrubbing: &mut Scrubbing<D>, checked: Result<u64>) -> u64 {
+    fn record_chunk(&self, scrubbing: &mut ScrubState<D>, checked: Result<u64>) -> u64 {
         let mut stats = self.0.stats.borrow_mut();
         let bytes = match checked {
             Ok(bytes) => bytes,
             Err(error) => {
-                stats.scrub_damaged += 1;
-                if scrubbing.damages.len() < DAMAGES_MAX {
-                    scrubbing.damages.push_back(error);
+                stats.scrub_corruptions += 1;
+                if scrubbing.errors.len() < ERRORS_MAX {
+                    scrubbing.errors.push_back(error);
                 }
                 0
             }
         };
         stats.scrub_bytes += bytes;
-        bytes.max(PIECE_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
+        bytes.max(CHUNK_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
     }
 
     /// Returns the shards in which any reader has found a corrupt file since the last call.
-    pub fn take_damaged(&self) -> Vec<ShardRef> {
-        let (files, shards) = (self.0.block_cache.take_damaged(), self.0.shards.borrow());
-        let is_damaged =
-            |folder: &str| files.iter().any(|file| file.rsplit_once('/').is_some_and(|(of, _)| of == folder));
-        let damaged = shards.values().filter(|shard| !files.is_empty() && is_damaged(&shard.folder));
-        damaged.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
+    pub fn take_corrupt_shards(&self) -> Vec<ShardRef> {
+        let (files, shards) = (self.0.block_cache.take_corrupt_files(), self.0.shards.borrow());
+        let is_corrupt = |dir: &str| {
+            files.iter().any(|file| file.rsplit_once('/').is_some_and(|(parent, _)| parent == dir))
+        };
+        let corrupt = shards.values().filter(|shard| !files.is_empty() && is_corrupt(&shard.dir));
+        corrupt.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
     }
 
     /// Removes and returns the oldest unread error found by scrubbing.
-    pub fn take_scrub_damage(&self) -> Option<Error> {
-        self.0.scrubbing.borrow_mut().damages.pop_front()
+    pub fn take_scrub_error(&self) -> Option<Error> {
+        self.0.scrubbing.borrow_mut().errors.pop_front()
     }
 }

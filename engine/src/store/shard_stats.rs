@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardRef, series_key};
 use crate::stats::{ShardStats, ShardsStats};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// Approximate cost of hashing and recording one measurement name.
 const NAME_NS: u64 = 100;
@@ -14,8 +14,8 @@ impl<D: Disk> Store<D> {
     /// Returns statistics for `shards`, skipping dropped ones. Opens their files.
     pub async fn shard_stats(&self, shards: &[ShardRef]) -> Result<ShardsStats> {
         let inner = &*self.0;
-        self.placed().await?;
-        let pace = Pace::new();
+        self.wait_for_backlog().await?;
+        let yield_budget = YieldBudget::new();
         let mut all = ShardsStats::default();
         for shard in shards {
             if inner.dropped.borrow().contains(&shard.shard) {
@@ -29,7 +29,7 @@ impl<D: Disk> Store<D> {
             if !cache.is_empty() {
                 for name in cache.measurements() {
                     all.measurements.insert(series_key::hash(&name));
-                    pace.spent(NAME_NS).await;
+                    yield_budget.consume(NAME_NS).await;
                 }
                 series = cache.index().borrow().len() as u64;
             }
@@ -39,12 +39,12 @@ impl<D: Disk> Store<D> {
                 let schema = reader.schema().await?;
                 for name in schema.measurement_names() {
                     all.measurements.insert(series_key::hash(name));
-                    pace.spent(NAME_NS).await;
+                    yield_budget.consume(NAME_NS).await;
                 }
             }
             all.shards.push(ShardStats {
                 shard: shard.id,
-                folder: shard.folder.clone(),
+                dir: shard.dir.clone(),
                 writes: shard.writes.get(),
                 cache_bytes_now: size.row_bytes + size.index_bytes,
                 tsm_files_now: set.files.len() as u64,

@@ -10,13 +10,13 @@
 use hashbrown::HashMap;
 
 use super::Store;
-use super::replay::FOLDERS_AT_ONCE;
-use crate::disk::{DirEntry, Disk, Removed, remove_own_files};
+use super::replay::CONCURRENT_DIR_READS;
+use crate::disk::{DirEntry, Disk, RemovalOutcome, remove_own_files};
 use crate::error::{Error, Result};
 use crate::journal::remove_journal;
 use crate::model::{ShardGroupId, ShardId};
 use crate::shard::remove_directory;
-use crate::task::join::together;
+use crate::task::join::join_all;
 
 /// The shards that should exist on this node, according to the cluster metadata.
 #[derive(Debug, Clone, Default)]
@@ -30,7 +30,7 @@ pub struct LiveShards {
 
 /// The result of [`Store::sweep`].
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Swept {
+pub struct SweepReport {
     /// The shard and shard group directories that were removed.
     pub removed: Vec<String>,
     /// Directories whose IDs the cluster metadata never allocated. They are left alone.
@@ -41,11 +41,11 @@ pub struct Swept {
     pub failed: Vec<Error>,
 }
 
-impl Swept {
-    fn note(&mut self, folder: String, outcome: Result<Removed>) {
+impl SweepReport {
+    fn record(&mut self, dir: String, outcome: Result<RemovalOutcome>) {
         match outcome {
-            Ok(Removed::Entirely) => self.removed.push(folder),
-            Ok(Removed::ExceptForeignFiles) => self.foreign.push(folder),
+            Ok(RemovalOutcome::Removed) => self.removed.push(dir),
+            Ok(RemovalOutcome::ForeignFilesRemain) => self.foreign.push(dir),
             Err(error) => self.failed.push(error),
         }
     }
@@ -54,72 +54,72 @@ impl Swept {
 impl<D: Disk> Store<D> {
     /// Removes the remains of dropped shards in the groups for which this core is the field type authority.
     /// Call this only before the first write.
-    pub async fn sweep(&self, live: &LiveShards) -> Result<Swept> {
+    pub async fn sweep(&self, live: &LiveShards) -> Result<SweepReport> {
         let inner = &*self.0;
-        let mut swept = Swept::default();
-        let mut kept = Vec::new();
+        let mut report = SweepReport::default();
+        let mut live_groups = Vec::new();
         for entry in inner.disk.list("data").await? {
             // The engine names its directories with plain numbers. Ignore everything else.
-            let Some(group) = number_of(&entry.name).filter(|_| entry.is_dir).map(ShardGroupId) else {
+            let Some(group) = parse_id(&entry.name).filter(|_| entry.is_dir).map(ShardGroupId) else {
                 continue;
             };
-            if !(inner.options.is_registrar)(group) {
+            if !(inner.options.is_type_authority)(group) {
                 continue;
             }
-            let folder = format!("data/{}", entry.name);
+            let dir = format!("data/{}", entry.name);
             if group > live.last_group {
-                swept.unknown.push(folder);
+                report.unknown.push(dir);
                 continue;
             }
             let Some(shards) = live.groups.get(&group).filter(|shards| !shards.is_empty()) else {
-                let outcome = self.remove_group(&folder, live.last_shard).await;
-                swept.note(folder, outcome);
+                let outcome = self.remove_group(&dir, live.last_shard).await;
+                report.record(dir, outcome);
                 continue;
             };
-            kept.push((folder, shards));
+            live_groups.push((dir, shards));
         }
-        for groups in kept.chunks(FOLDERS_AT_ONCE) {
-            let listing = groups.iter().map(|(folder, _)| inner.disk.list(folder));
-            for ((folder, shards), entries) in groups.iter().zip(together(listing.collect()).await) {
-                self.sweep_group(folder, &entries?, shards, live.last_shard, &mut swept).await?;
+        for groups in live_groups.chunks(CONCURRENT_DIR_READS) {
+            let listing = groups.iter().map(|(dir, _)| inner.disk.list(dir));
+            for ((dir, shards), entries) in groups.iter().zip(join_all(listing.collect()).await) {
+                self.sweep_group(dir, &entries?, shards, live.last_shard, &mut report).await?;
             }
         }
-        Ok(swept)
+        Ok(report)
     }
 
     /// Removes a group that has no live shard.
-    async fn remove_group(&self, folder: &str, last_shard: ShardId) -> Result<Removed> {
+    async fn remove_group(&self, dir: &str, last_shard: ShardId) -> Result<RemovalOutcome> {
         let disk = &self.0.disk;
-        for entry in disk.list(folder).await?.iter().filter(|entry| entry.is_dir) {
-            let path = format!("{folder}/{}", entry.name);
+        for entry in disk.list(dir).await?.iter().filter(|entry| entry.is_dir) {
+            let path = format!("{dir}/{}", entry.name);
             if entry.name == "fields" {
                 remove_journal(disk, &path).await?;
-            } else if number_of(&entry.name).is_some_and(|shard| ShardId(shard) <= last_shard) {
+            } else if parse_id(&entry.name).is_some_and(|shard| ShardId(shard) <= last_shard) {
                 remove_directory(disk, &path).await?;
             }
         }
-        remove_own_files(disk, folder, |_| false).await
+        remove_own_files(disk, dir, |_| false).await
     }
 
     /// Removes the directories in a shard group that do not belong to the live `shards`.
     async fn sweep_group(
         &self,
-        folder: &str,
+        dir: &str,
         entries: &[DirEntry],
         shards: &[ShardId],
         last_shard: ShardId,
-        swept: &mut Swept,
+        report: &mut SweepReport,
     ) -> Result<()> {
         for entry in entries {
-            let Some(shard) = number_of(&entry.name).filter(|_| entry.is_dir).map(ShardId) else {
+            let Some(shard) = parse_id(&entry.name).filter(|_| entry.is_dir).map(ShardId) else {
                 continue;
             };
-            let folder = format!("{folder}/{}", entry.name);
+            let dir = format!("{dir}/{}", entry.name);
             if shard > last_shard {
-                swept.unknown.push(folder);
+                report.unknown.push(dir);
             } else if !shards.contains(&shard) {
-                let outcome = remove_directory(&self.0.disk, &folder).await;
-                swept.note(folder, outcome);
+                let outcome = remove_directory(&self.0.disk, &dir).await;
+                report.record(dir, outcome);
             }
         }
         Ok(())
@@ -128,12 +128,12 @@ impl<D: Disk> Store<D> {
     /// Returns whether any shard group directory exists.
     pub async fn has_data(&self) -> Result<bool> {
         let entries = self.0.disk.list("data").await?;
-        Ok(entries.iter().any(|entry| entry.is_dir && number_of(&entry.name).is_some()))
+        Ok(entries.iter().any(|entry| entry.is_dir && parse_id(&entry.name).is_some()))
     }
 }
 
 /// Parses a directory name as an ID. Accepts only the canonical decimal form that this crate writes.
-fn number_of(name: &str) -> Option<u64> {
+fn parse_id(name: &str) -> Option<u64> {
     name.parse().ok().filter(|number: &u64| number.to_string() == name)
 }
 
@@ -146,25 +146,25 @@ mod tests {
     use crate::store::StoreOptions;
 
     #[test]
-    fn only_what_the_catalogue_gave_out_and_lists_no_more_is_removed() {
+    fn sweep_removes_only_allocated_ids_that_are_not_live() {
         block_on(async {
             let disk = SimDisk::new(1);
-            for folder in
+            for dir in
                 ["1/fields", "1/10", "1/11", "2/fields", "2/20", "9/fields", "9/90", "1/99", "note", "007"]
             {
-                disk.create_dir_all(&format!("data/{folder}")).await.unwrap();
+                disk.create_dir_all(&format!("data/{dir}")).await.unwrap();
             }
             let (store, _) = Store::open(disk.clone(), StoreOptions::new(0, 64 << 20)).await.unwrap();
             let mut live =
                 LiveShards { last_group: ShardGroupId(5), last_shard: ShardId(30), ..LiveShards::default() };
             live.groups.insert(ShardGroupId(1), vec![ShardId(10)]);
-            let swept = store.sweep(&live).await.unwrap();
-            assert_eq!(swept.removed, ["data/2", "data/1/11"]);
-            assert_eq!(swept.unknown, ["data/9", "data/1/99"]);
-            let names = |folder| {
+            let report = store.sweep(&live).await.unwrap();
+            assert_eq!(report.removed, ["data/2", "data/1/11"]);
+            assert_eq!(report.unknown, ["data/9", "data/1/99"]);
+            let names = |dir| {
                 let disk = disk.clone();
                 async move {
-                    let entries = disk.list(folder).await.unwrap();
+                    let entries = disk.list(dir).await.unwrap();
                     entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>()
                 }
             };

@@ -29,36 +29,36 @@ use crate::compact::plan::Plan;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Batch, BatchBuilder, ShardId, ShardRef, TimeRange, Version};
-use crate::shard::{FileSet, Shard, Unfinished};
+use crate::shard::{FileSet, PartialRecord, Shard};
 
 /// The watermark of a node without peers.
-pub const MARK_ALONE: u64 = u64::MAX;
+pub const STANDALONE_WATERMARK: u64 = u64::MAX;
 
 /// While waiting for the watermark, the caches may exceed the snapshot threshold by the threshold divided by
 /// this.
-const WAITING_PART: u64 = 2;
+const OVERSHOOT_DIVISOR: u64 = 2;
 
 impl<D: Disk> Store<D> {
     /// Sets the replication watermark. All batches and deletes with a lower HLC timestamp must have been
     /// received and acknowledged. Pass [`STANDALONE_WATERMARK`] if no other node sends writes any more.
     ///
     /// The initial value comes from [`StoreOptions`](super::StoreOptions).
-    pub fn set_mark(&self, mark: u64) {
+    pub fn set_watermark(&self, watermark: u64) {
         let inner = &*self.0;
-        let before = inner.mark.replace(mark);
-        let mut is_passed = false;
+        let before = inner.watermark.replace(watermark);
+        let mut needs_planning = false;
         for shard in inner.shards.borrow().values() {
             shard.has_peers.set(self.has_peers());
-            let Some(set) = shard.known_files() else { continue };
-            let passed = |version: Version| (before..mark).contains(&version.0);
+            let Some(set) = shard.loaded_files() else { continue };
+            let passed = |version: Version| (before..watermark).contains(&version.0);
             let files = set.manifest.files.iter().filter_map(|file| file.versions);
             let deletes = set.manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
             if files.map(|(_, max)| max).chain(deletes).any(passed) {
                 shard.wants_plan.set(true);
-                is_passed = true;
+                needs_planning = true;
             }
         }
-        if is_passed {
+        if needs_planning {
             inner.background.raise();
         }
     }
@@ -72,7 +72,7 @@ impl<D: Disk> Store<D> {
     /// ([`Store::import_replica`]). These shards retain all row versions and all tombstones.
     pub fn set_joining(&self, joining: HashSet<ShardId>) {
         let before = self.0.joining.replace(joining);
-        self.let_back();
+        self.readmit_joining_shards();
         for shard in before.difference(&self.0.joining.borrow()) {
             if let Some(shard) = self.0.shards.borrow().get(shard) {
                 shard.wants_plan.set(true);
@@ -83,7 +83,7 @@ impl<D: Disk> Store<D> {
 
     /// Lets shards that are moving back to this node accept writes once their previous files have been
     /// removed.
-    pub(super) fn let_back(&self) {
+    pub(super) fn readmit_joining_shards(&self) {
         let inner = &*self.0;
         let (joining, mut removed) = (inner.joining.borrow(), inner.removed.borrow_mut());
         for shard in joining.iter().filter(|shard| removed.remove(*shard)) {
@@ -92,53 +92,58 @@ impl<D: Disk> Store<D> {
     }
 
     pub(super) fn has_peers(&self) -> bool {
-        self.0.mark.get() != MARK_ALONE
+        self.0.watermark.get() != STANDALONE_WATERMARK
     }
 
     /// Returns the lowest version that may still arrive. Entries in the startup backlog count as not yet
     /// arrived.
-    pub(super) fn mark(&self) -> Version {
+    pub(super) fn watermark(&self) -> Version {
         let inner = &*self.0;
-        let is_complete = !self.has_peers() || !inner.backlog.borrow().is_open();
-        if is_complete { (inner.mark.get(), 0) } else { (0, 0) }
+        let is_complete = !self.has_peers() || !inner.backlog.borrow().is_pending();
+        if is_complete { (inner.watermark.get(), 0) } else { (0, 0) }
     }
 
     /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
     /// is being written now. Set `with_sealed` if the sealed generation will be flushed later than that file.
-    pub(super) fn settled(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
+    pub(super) fn settled_version(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
         if self.0.joining.borrow().contains(&shard.id) {
             return (0, 0);
         }
-        shard.version_min(with_sealed).map_or(self.mark(), |version| version.min(self.mark()))
+        shard.version_min(with_sealed).map_or(self.watermark(), |version| version.min(self.watermark()))
     }
 
     /// Returns the range of row versions that the output of `plan` may omit.
-    pub(super) fn settled_for_merge(&self, shard: &Shard<D>, set: &FileSet<D>, plan: Plan) -> Range<Version> {
+    pub(super) fn omittable_versions(
+        &self,
+        shard: &Shard<D>,
+        set: &FileSet<D>,
+        plan: Plan,
+    ) -> Range<Version> {
         let files = &set.manifest.files;
         let newer = files[plan.start + plan.count..].iter().filter_map(|file| file.versions);
-        let settled = newer.map(|(min, _)| min).fold(self.settled(shard, true), Version::min);
-        floor_of(&files[..plan.start])..settled
+        let settled = newer.map(|(min, _)| min).fold(self.settled_version(shard, true), Version::min);
+        version_floor(&files[..plan.start])..settled
     }
 
     /// Returns whether to delay a snapshot until the watermark passes the sealed generation, so that the file
     /// can omit row versions.
-    pub(super) fn waits_for_mark(&self, shard: &Shard<D>, bytes: u64, bytes_max: u64) -> bool {
-        shard.sealed_version_max().is_some_and(|version| version >= self.mark())
-            && bytes < bytes_max.saturating_add(bytes_max / WAITING_PART)
+    pub(super) fn should_wait_for_watermark(&self, shard: &Shard<D>, bytes: u64, bytes_max: u64) -> bool {
+        shard.sealed_version_max().is_some_and(|version| version >= self.watermark())
+            && bytes < bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR)
     }
 
     /// Returns the WAL record that is currently being applied, if any. Its entries reach the caches one at a
     /// time, so a snapshot taken now may contain only some of them, and replay must apply the record again.
-    pub(super) fn unfinished(&self) -> Option<Unfinished> {
+    pub(super) fn partly_applied_record(&self) -> Option<PartialRecord> {
         let (sequence, version_min) = self.0.applying.get()?;
-        Some(Unfinished { wal_id: self.0.options.wal_id, sequence, version_min })
+        Some(PartialRecord { wal_id: self.0.options.wal_id, sequence, version_min })
     }
 
     /// Loads the manifests of the shards in `writes`, which `is_duplicate` depends on.
-    pub(super) async fn know_files(&self, writes: &[ShardWrite]) -> Result<()> {
+    pub(super) async fn load_manifests_for(&self, writes: &[ShardWrite]) -> Result<()> {
         for write in writes.iter().filter(|_| self.has_peers()) {
             let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
-            if shard.known_files().is_none() {
+            if shard.loaded_files().is_none() {
                 shard.file_set(&self.0.disk, &self.0.block_cache).await?;
             }
         }
@@ -148,42 +153,42 @@ impl<D: Disk> Store<D> {
     /// Returns whether a write has already been received, for example because it was sent twice. A duplicate
     /// must not be applied again, because the versions and tombstones that it was originally resolved against
     /// may be gone.
-    pub(super) fn has_been_here(&self, write: &ShardWrite) -> bool {
+    pub(super) fn is_duplicate(&self, write: &ShardWrite) -> bool {
         let version = write.batch.version();
         let in_files = || {
             let shards = self.0.shards.borrow();
-            let files = shards.get(&write.shard).and_then(|shard| shard.known_files());
-            files.is_some_and(|files| version < files.manifest.settled)
+            let files = shards.get(&write.shard).and_then(|shard| shard.loaded_files());
+            files.is_some_and(|files| version < files.manifest.watermark)
         };
-        self.has_peers() && (version < (self.0.mark.get(), 0) || in_files())
+        self.has_peers() && (version < (self.0.watermark.get(), 0) || in_files())
     }
 
     /// Returns whether a write arrives so late that a newer delete may already apply to its rows.
     pub fn may_be_deleted(&self, write: &ShardWrite) -> bool {
         let shard = self.0.shards.borrow().get(&write.shard).cloned();
-        self.has_been_here(write)
-            || shard.is_some_and(|shard| !shard.deletes_behind(write.batch.version()).is_empty())
+        self.is_duplicate(write)
+            || shard.is_some_and(|shard| !shard.deletes_newer_than(write.batch.version()).is_empty())
     }
 
     /// Returns the settled version in the shard's manifest. The shard has received all writes below it, and
     /// its files may omit their versions.
-    pub async fn settled_in(&self, shard: ShardRef) -> Result<Version> {
+    pub async fn persisted_settled_version(&self, shard: ShardRef) -> Result<Version> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.settled)
+        Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.watermark)
     }
 
     /// Records in the manifest that its files may omit versions below `settled`.
-    pub(super) fn note_settled(&self, manifest: &mut Manifest, settled: Version) {
+    pub(super) fn record_settled(&self, manifest: &mut Manifest, settled: Version) {
         if self.has_peers() {
-            manifest.settled = manifest.settled.max(settled);
+            manifest.watermark = manifest.watermark.max(settled);
         }
     }
 
     /// Removes tombstones that mask no file and can no longer match a late write. Returns whether any were
     /// removed.
-    pub(super) fn forget_deletes(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
-        let (settled, before) = (self.settled(shard, true), manifest.tombstones.len());
-        self.note_settled(manifest, settled);
+    pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
+        let (settled, before) = (self.settled_version(shard, true), manifest.tombstones.len());
+        self.record_settled(manifest, settled);
         manifest.tombstones.retain(|(predicate, files)| {
             !files.is_empty() || predicate.before.is_some_and(|before| before > settled)
         });
@@ -192,7 +197,7 @@ impl<D: Disk> Store<D> {
 }
 
 /// Returns the floor for a file that is newer than all of `older`.
-pub(super) fn floor_of(older: &[FileEntry]) -> Version {
+pub(super) fn version_floor(older: &[FileEntry]) -> Version {
     let versions = older.iter().flat_map(|file| [Some(file.floor), file.versions.map(|(_, max)| max)]);
     versions.flatten().max().unwrap_or_default()
 }
@@ -201,34 +206,34 @@ impl<D: Disk> Shard<D> {
     /// Removes from `batch` the rows that match a newer delete that arrived earlier.
     pub(super) fn without_deleted(&self, batch: Batch) -> Batch {
         let version = batch.version();
-        let deletes = self.deletes_behind(version);
+        let deletes = self.deletes_newer_than(version);
         if deletes.is_empty() {
             return batch;
         }
-        let keys = batch.series().whole();
+        let keys = batch.series().decode_all();
         let deleted: Vec<Vec<TimeRange>> = (0..batch.series_count() as u32)
             .map(|series| {
                 let hits = deletes.iter().filter(|delete| delete.masks_key(keys.get(series).1));
                 hits.map(|delete| delete.predicate.time).collect()
             })
             .collect();
-        let is_left = |series: u32, time| !deleted[series as usize].iter().any(|span| span.contains(time));
-        if batch.rows().all(|row| is_left(row.series, row.timestamp)) {
+        let survives = |series: u32, time| !deleted[series as usize].iter().any(|span| span.contains(time));
+        if batch.rows().all(|row| survives(row.series, row.timestamp)) {
             return batch;
         }
         // Keep series and shapes at their original indexes, so that data keyed by index stays valid.
-        let mut left = BatchBuilder::new();
+        let mut builder = BatchBuilder::new();
         for series in 0..batch.series_count() as u32 {
             let (hash, key) = keys.get(series);
-            left.add_series(hash, key);
+            builder.add_series(hash, key);
         }
         for shape in (0..batch.shape_count() as u32).map(|shape| batch.shape(shape)) {
             let fields: Vec<_> = shape.fields().collect();
-            left.add_shape(shape.measurement(), fields.into_iter());
+            builder.add_shape(shape.measurement(), fields.into_iter());
         }
-        for row in batch.rows().filter(|row| is_left(row.series, row.timestamp)) {
-            left.add_row(row.series, row.shape, row.timestamp, row.values);
+        for row in batch.rows().filter(|row| survives(row.series, row.timestamp)) {
+            builder.add_row(row.series, row.shape, row.timestamp, row.values);
         }
-        left.finish(version.0, version.1)
+        builder.finish(version.0, version.1)
     }
 }

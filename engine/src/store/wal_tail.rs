@@ -11,37 +11,37 @@ use crate::wal::{Entry, WalReplay};
 
 /// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is
 /// removed at startup.
-const MOMENTS_NS: u64 = 15_000_000_000;
+const ORPHAN_TAIL_NS: u64 = 15_000_000_000;
 
 type Write = (ShardRef, Vec<u8>);
 
 /// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
 /// first.
 #[derive(Debug, Default)]
-pub(super) struct Moments(VecDeque<(u64, u64)>);
+pub(super) struct ClockIndex(VecDeque<(u64, u64)>);
 
 /// The last writes from the WALs of cores that no longer exist, keyed by HLC timestamp.
 #[derive(Debug, Default)]
-pub(super) struct Inherited(BTreeMap<u64, Vec<Write>>);
+pub(super) struct InheritedWrites(BTreeMap<u64, Vec<Write>>);
 
-impl Inherited {
-    pub fn note(&mut self, shard: ShardRef, batch: &[u8]) {
-        let Some((clock, _)) = Batch::version_of(batch) else { return };
+impl InheritedWrites {
+    pub fn insert(&mut self, shard: ShardRef, batch: &[u8]) {
+        let Some((clock, _)) = Batch::peek_version(batch) else { return };
         self.0.entry(clock).or_default().push((shard, batch.to_vec()));
         let last = self.0.last_key_value().map_or(0, |(clock, _)| *clock);
-        self.forget(last.saturating_sub(MOMENTS_NS));
+        self.remove_before(last.saturating_sub(ORPHAN_TAIL_NS));
     }
 
-    fn forget(&mut self, before: u64) {
+    fn remove_before(&mut self, before: u64) {
         self.0 = self.0.split_off(&before);
     }
 }
 
-impl Moments {
+impl ClockIndex {
     /// Records that `next` is the next sequence number at `clock`, and drops the pairs that `settled` makes
     /// obsolete. Returns the first sequence number to retain, which is 0 until `settled` reaches the first
     /// recorded timestamp.
-    fn note(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
+    fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
         }
@@ -57,8 +57,8 @@ impl Moments {
 
     /// Returns a sequence number such that all earlier records were written before `clock`.
     fn first_after(&self, clock: u64) -> u64 {
-        let noted = self.0.iter().rev().find(|(noted, _)| *noted <= clock);
-        noted.map_or(0, |(_, sequence)| *sequence)
+        let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= clock);
+        recorded.map_or(0, |(_, sequence)| *sequence)
     }
 }
 
@@ -67,43 +67,45 @@ impl<D: Disk> Store<D> {
     /// other nodes with lower HLC timestamps are known to be fully replicated.
     ///
     /// Call this periodically with the current HLC timestamp as `clock`.
-    pub fn keep_since(&self, clock: u64, settled: u64) {
+    pub fn retain_wal_since(&self, clock: u64, settled: u64) {
         if !self.0.inherited.borrow().0.is_empty() {
-            self.0.inherited.borrow_mut().forget(settled);
+            self.0.inherited.borrow_mut().remove_before(settled);
         }
         if let Some(wal) = self.0.wal.get() {
-            wal.hold(self.0.moments.borrow_mut().note(clock, wal.last_sequence() + 1, settled));
+            wal.retain_from(self.0.clock_index.borrow_mut().record(clock, wal.last_sequence() + 1, settled));
         }
     }
 
     /// Returns a reader for the writes received since the HLC timestamp `since`, oldest first.
-    pub async fn recent(&self, since: u64) -> Result<Recent<D>> {
+    pub async fn wal_tail(&self, since: u64) -> Result<WalTail<D>> {
         let inner = &*self.0;
-        let (first, last) =
-            (inner.moments.borrow().first_after(since), inner.wal.get().map_or(0, |wal| wal.last_sequence()));
+        let (first, last) = (
+            inner.clock_index.borrow().first_after(since),
+            inner.wal.get().map_or(0, |wal| wal.last_sequence()),
+        );
         let mut replay =
             WalReplay::open(inner.disk.clone(), inner.options.wal_id, inner.options.wal()).await?;
-        replay.keep_only(first..=last);
+        replay.restrict_to(first..=last);
         let inherited =
             inner.inherited.borrow().0.range(since..).flat_map(|(_, writes)| writes).cloned().collect();
-        Ok(Recent { inherited, replay, first, last })
+        Ok(WalTail { inherited, replay, first, last })
     }
 }
 
 /// Reads recent writes. See [`Store::wal_tail`].
-pub struct Recent<D: Disk> {
+pub struct WalTail<D: Disk> {
     inherited: Vec<Write>,
     replay: WalReplay<D>,
     first: u64,
     last: u64,
 }
 
-impl<D: Disk> Recent<D> {
+impl<D: Disk> WalTail<D> {
     /// Returns the next writes whose versions satisfy `wanted`, as shards and encoded batches, or `None` at
     /// the end.
     pub async fn next(&mut self, wanted: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
         let mut inherited = std::mem::take(&mut self.inherited);
-        inherited.retain(|(_, batch)| Batch::version_of(batch).is_some_and(&wanted));
+        inherited.retain(|(_, batch)| Batch::peek_version(batch).is_some_and(&wanted));
         if !inherited.is_empty() {
             return Ok(Some(inherited));
         }
@@ -115,7 +117,7 @@ impl<D: Disk> Recent<D> {
                 continue;
             }
             let writes = group.entries.iter().filter_map(|entry| match entry {
-                Entry::Write { shard, group, batch } if Batch::version_of(batch).is_some_and(&wanted) => {
+                Entry::Write { shard, group, batch } if Batch::peek_version(batch).is_some_and(&wanted) => {
                     Some((ShardRef { shard: *shard, group: *group }, batch.to_vec()))
                 }
                 _ => None,
@@ -135,28 +137,29 @@ mod tests {
     use crate::model::{BatchBuilder, ShardGroupId, ShardId};
 
     #[test]
-    fn records_are_kept_until_all_that_came_with_them_is_settled() {
-        let mut moments = Moments::default();
-        assert_eq!(moments.note(100, 5, 0), 0, "no write is known to be replicated yet");
-        assert_eq!(moments.note(200, 9, 90), 0);
-        assert_eq!(moments.note(300, 9, 150), 5, "records written between 100 and 200 may be needed");
-        assert_eq!(moments.note(400, 12, 299), 5, "a record's timestamp may precede its arrival");
-        assert_eq!(moments.note(500, 12, 300), 9);
-        assert_eq!((moments.first_after(300), moments.first_after(600)), (9, 12));
-        assert_eq!(moments.note(600, 12, 600), 12, "an idle core retains nothing");
+    fn records_are_retained_until_replicated() {
+        let mut index = ClockIndex::default();
+        assert_eq!(index.record(100, 5, 0), 0, "no write is known to be replicated yet");
+        assert_eq!(index.record(200, 9, 90), 0);
+        assert_eq!(index.record(300, 9, 150), 5, "records written between 100 and 200 may be needed");
+        assert_eq!(index.record(400, 12, 299), 5, "a record's timestamp may precede its arrival");
+        assert_eq!(index.record(500, 12, 300), 9);
+        assert_eq!((index.first_after(300), index.first_after(600)), (9, 12));
+        assert_eq!(index.record(600, 12, 600), 12, "an idle core retains nothing");
     }
 
     #[test]
-    fn of_cores_that_are_no_more_the_last_moments_are_kept() {
+    fn only_the_tail_of_an_orphaned_wal_is_retained() {
         let (mut inherited, shard) =
-            (Inherited::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
+            (InheritedWrites::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
         for second in [3, 1, 20, 18, 30] {
-            inherited.note(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
+            inherited.insert(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
         }
-        let seconds =
-            |inherited: &Inherited| inherited.0.keys().map(|clock| clock / 1_000_000_000).collect::<Vec<_>>();
+        let seconds = |inherited: &InheritedWrites| {
+            inherited.0.keys().map(|clock| clock / 1_000_000_000).collect::<Vec<_>>()
+        };
         assert_eq!(seconds(&inherited), [18, 20, 30]);
-        inherited.forget(19_000_000_000);
+        inherited.remove_before(19_000_000_000);
         assert_eq!(seconds(&inherited), [20, 30]);
     }
 }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::Poll;
 
 /// Polls all futures concurrently and returns their outputs in input order.
-pub async fn together<T, F: Future<Output = T>>(futures: Vec<F>) -> Vec<T> {
+pub async fn join_all<T, F: Future<Output = T>>(futures: Vec<F>) -> Vec<T> {
     let mut running: Vec<(Option<Pin<Box<F>>>, Option<T>)> =
         futures.into_iter().map(|future| (Some(Box::pin(future)), None)).collect();
     poll_fn(move |cx| {
@@ -33,16 +33,16 @@ pub async fn together<T, F: Future<Output = T>>(futures: Vec<F>) -> Vec<T> {
 mod tests {
     use futures_lite::future::{block_on, yield_now};
 
-    use super::together;
+    use super::join_all;
 
     #[test]
-    fn values_come_in_order_whichever_is_ready_first() {
+    fn outputs_are_in_input_order() {
         let slow_first = (0..5).map(|at| async move {
             for _ in at..5 {
                 yield_now().await;
             }
             at
         });
-        assert_eq!(block_on(together(slow_first.collect())), [0, 1, 2, 3, 4]);
+        assert_eq!(block_on(join_all(slow_first.collect())), [0, 1, 2, 3, 4]);
     }
 }

@@ -31,7 +31,7 @@ impl Waiter<'_> {
         self.state.waiting.borrow().binary_search_by_key(&self.number, |(number, _)| *number)
     }
 
-    fn wake_by(&self, waker: &Waker) {
+    fn register(&self, waker: &Waker) {
         match self.position() {
             Ok(at) => self.state.waiting.borrow_mut()[at].1.clone_from(waker),
             Err(at) => self.state.waiting.borrow_mut().insert(at, (self.number, waker.clone())),
@@ -76,7 +76,7 @@ impl Signal {
             if self.0.raised.get() > seen {
                 return Poll::Ready(());
             }
-            waiter.wake_by(context.waker());
+            waiter.register(context.waker());
             Poll::Pending
         })
         .await;
@@ -96,31 +96,31 @@ impl Signal {
 
 /// An async mutex for the tasks of one core. Unlocking wakes all waiters.
 #[derive(Debug, Clone, Default)]
-pub struct Gate {
-    taken: Rc<Cell<bool>>,
-    left: Signal,
+pub struct LocalMutex {
+    locked: Rc<Cell<bool>>,
+    unlocked: Signal,
 }
 
 /// Unlocks a [`LocalMutex`] on drop.
 #[derive(Debug)]
-pub struct Inside(Gate);
+pub struct LocalMutexGuard(LocalMutex);
 
-impl Gate {
+impl LocalMutex {
     pub fn new() -> Self {
         Self::default()
     }
 
-    pub async fn enter(&self) -> Inside {
-        self.left.until(|| !self.taken.get()).await;
-        self.taken.set(true);
-        Inside(self.clone())
+    pub async fn lock(&self) -> LocalMutexGuard {
+        self.unlocked.until(|| !self.locked.get()).await;
+        self.locked.set(true);
+        LocalMutexGuard(self.clone())
     }
 }
 
-impl Drop for Inside {
+impl Drop for LocalMutexGuard {
     fn drop(&mut self) {
-        self.0.taken.set(false);
-        self.0.left.raise();
+        self.0.locked.set(false);
+        self.0.unlocked.raise();
     }
 }
 
@@ -131,24 +131,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_lets_one_in_at_a_time() {
-        let gate = Gate::new();
-        let inside = block_on(gate.enter());
-        let mut second = Box::pin(gate.enter());
+    fn mutex_admits_one_task_at_a_time() {
+        let mutex = LocalMutex::new();
+        let guard = block_on(mutex.lock());
+        let mut second = Box::pin(mutex.lock());
         assert!(block_on(poll_once(&mut second)).is_none());
-        drop(inside);
+        drop(guard);
         assert!(block_on(poll_once(&mut second)).is_some());
     }
 
     #[test]
-    fn who_gives_up_is_forgotten_and_who_waits_beside_it_in_the_same_task_is_not() {
+    fn dropped_waiter_unregisters_only_itself() {
         let signal = Signal::new();
-        let mut patient = Box::pin(signal.after(0));
+        let mut survivor = Box::pin(signal.after(0));
         for _ in 0..3 {
-            assert!(block_on(poll_once(zip(signal.after(0), &mut patient))).is_none());
+            assert!(block_on(poll_once(zip(signal.after(0), &mut survivor))).is_none());
             assert_eq!(signal.0.waiting.borrow().len(), 1);
         }
-        drop(patient);
+        drop(survivor);
         assert!(signal.0.waiting.borrow().is_empty());
     }
 

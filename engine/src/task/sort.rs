@@ -1,6 +1,6 @@
 //! Sorts, merges and drops long lists while yielding regularly. A query result may list a million series.
 
-use super::yield_budget::Pace;
+use super::yield_budget::YieldBudget;
 
 /// Number of items sorted without yielding.
 const RUN: usize = 256;
@@ -8,11 +8,11 @@ const RUN: usize = 256;
 const ITEM_NS: u64 = 60;
 
 /// Sorts and deduplicates `items`. This is fast if they are already sorted or consist of a few sorted runs.
-pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
+pub async fn sorted<T: Ord>(items: Vec<T>, budget: &YieldBudget) -> Vec<T> {
     let mut in_order = 1;
     while in_order < items.len() && items[in_order - 1] < items[in_order] {
         in_order += 1;
-        pace.spent(ITEM_NS / 4).await;
+        budget.consume(ITEM_NS / 4).await;
     }
     if in_order >= items.len() {
         return items;
@@ -24,13 +24,13 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
         let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { in_order } else { RUN });
         while let Some(next) = items.next_if(|next| run.last().is_none_or(|last| last < next)) {
             run.push(next);
-            pace.spent(ITEM_NS).await;
+            budget.consume(ITEM_NS).await;
         }
         if run.len() < RUN {
             run.extend(items.by_ref().take(RUN - run.len()));
             run.sort_unstable();
             run.dedup();
-            pace.spent(ITEM_NS * run.len() as u64).await;
+            budget.consume(ITEM_NS * run.len() as u64).await;
         }
         runs.push(run);
     }
@@ -40,7 +40,7 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
         let mut pairs = runs.into_iter();
         while let Some(left) = pairs.next() {
             merged.push(match pairs.next() {
-                Some(right) => union(left, right, pace).await,
+                Some(right) => union(left, right, budget).await,
                 None => left,
             });
         }
@@ -50,7 +50,7 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
 }
 
 /// Merges two sorted lists and removes duplicates.
-pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, pace: &Pace) -> Vec<T> {
+pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, budget: &YieldBudget) -> Vec<T> {
     if left.is_empty() || right.is_empty() {
         return if left.is_empty() { right } else { left };
     }
@@ -68,15 +68,15 @@ pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, pace: &Pace) -> Vec<T> {
         {
             all.push(next);
         }
-        pace.spent(ITEM_NS).await;
+        budget.consume(ITEM_NS).await;
     }
 }
 
 /// Drops the items one at a time, yielding regularly.
-pub async fn let_go<T>(items: impl IntoIterator<Item = T>, pace: &Pace) {
+pub async fn drop_gradually<T>(items: impl IntoIterator<Item = T>, budget: &YieldBudget) {
     for item in items {
         drop(item);
-        pace.spent(ITEM_NS).await;
+        budget.consume(ITEM_NS).await;
     }
 }
 
@@ -88,11 +88,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::limits::PACE_UNITS;
+    use crate::limits::YIELD_BUDGET_UNITS;
 
     proptest! {
         #[test]
-        fn items_come_in_order_each_once(
+        fn sorted_sorts_and_deduplicates(
             parts in prop::collection::vec((prop::collection::vec(0u16..2_000, 0..600), any::<bool>()), 0..5),
         ) {
             let items: Vec<u16> = parts
@@ -104,24 +104,24 @@ mod tests {
                     part
                 })
                 .collect();
-            let wanted: Vec<u16> = BTreeSet::from_iter(items.iter().copied()).into_iter().collect();
-            prop_assert_eq!(block_on(sorted(items, &Pace::new())), wanted);
+            let expected: Vec<u16> = BTreeSet::from_iter(items.iter().copied()).into_iter().collect();
+            prop_assert_eq!(block_on(sorted(items, &YieldBudget::new())), expected);
         }
 
         #[test]
-        fn a_union_has_what_either_list_has(left: BTreeSet<u8>, right: BTreeSet<u8>) {
-            let wanted: Vec<u8> = left.union(&right).copied().collect();
-            let of = |set: BTreeSet<u8>| set.into_iter().collect();
-            prop_assert_eq!(block_on(union(of(left), of(right), &Pace::new())), wanted);
+        fn union_matches_set_union(left: BTreeSet<u8>, right: BTreeSet<u8>) {
+            let expected: Vec<u8> = left.union(&right).copied().collect();
+            let to_vec = |set: BTreeSet<u8>| set.into_iter().collect();
+            prop_assert_eq!(block_on(union(to_vec(left), to_vec(right), &YieldBudget::new())), expected);
         }
     }
 
     #[test]
-    fn long_lists_give_way() {
-        let many = || (0..PACE_UNITS).rev().collect::<Vec<_>>();
-        assert!(block_on(poll_once(sorted(many(), &Pace::new()))).is_none());
-        assert!(block_on(poll_once(let_go(many(), &Pace::new()))).is_none());
-        let ascending = || (0..PACE_UNITS).collect::<Vec<_>>();
-        assert!(block_on(poll_once(union(ascending(), ascending(), &Pace::new()))).is_none());
+    fn long_lists_yield() {
+        let many = || (0..YIELD_BUDGET_UNITS).rev().collect::<Vec<_>>();
+        assert!(block_on(poll_once(sorted(many(), &YieldBudget::new()))).is_none());
+        assert!(block_on(poll_once(drop_gradually(many(), &YieldBudget::new()))).is_none());
+        let ascending = || (0..YIELD_BUDGET_UNITS).collect::<Vec<_>>();
+        assert!(block_on(poll_once(union(ascending(), ascending(), &YieldBudget::new()))).is_none());
     }
 }

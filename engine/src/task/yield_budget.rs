@@ -7,60 +7,60 @@
 
 use std::cell::Cell;
 
-use crate::limits::{PACE_ASKED_UNITS, PACE_UNITS};
+use crate::limits::{YIELD_BUDGET_UNITS, YIELD_CHECK_UNITS};
 
 thread_local! {
-    static IS_TURN_OVER: Cell<fn() -> bool> = const { Cell::new(|| false) };
+    static SHOULD_YIELD: Cell<fn() -> bool> = const { Cell::new(|| false) };
 }
 
-/// Installs a callback for this thread that is called every [`PACE_ASKED_UNITS`]. The current task yields if
+/// Installs a callback for this thread that is called every [`YIELD_CHECK_UNITS`]. The current task yields if
 /// it returns true.
-pub fn ask_whether_a_turn_is_over(is_over: fn() -> bool) {
-    IS_TURN_OVER.set(is_over);
+pub fn set_preemption_check(should_yield: fn() -> bool) {
+    SHOULD_YIELD.set(should_yield);
 }
 
-/// Counts work and yields after every [`PACE_UNITS`], or earlier if the time slice has ended.
+/// Counts work and yields after every [`YIELD_BUDGET_UNITS`], or earlier if the time slice has ended.
 ///
 /// A unit is roughly one byte processed or one nanosecond of CPU time, whichever is easier to estimate. The
 /// time between yields is well under a millisecond.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct YieldBudget {
     /// Units consumed since the last preemption check.
-    unasked: Cell<u64>,
+    unchecked: Cell<u64>,
     /// Units consumed between the last yield and the last preemption check.
-    asked: Cell<u64>,
+    checked: Cell<u64>,
 }
 
-impl Pace {
+impl YieldBudget {
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Records `units` of work and yields if the budget or the time slice is used up.
     #[inline]
-    pub async fn spent(&self, units: u64) {
-        let unasked = self.unasked.get() + units;
-        if unasked < PACE_ASKED_UNITS {
-            self.unasked.set(unasked);
+    pub async fn consume(&self, units: u64) {
+        let unchecked = self.unchecked.get() + units;
+        if unchecked < YIELD_CHECK_UNITS {
+            self.unchecked.set(unchecked);
             return;
         }
-        self.ask(unasked).await;
+        self.yield_if_due(unchecked).await;
     }
 
     /// Like [`consume`](Self::consume), but always runs the preemption check. Use it when the work may have
     /// taken much longer than `units`.
     #[inline]
-    pub async fn spent_at_least(&self, units: u64) {
-        self.ask(self.unasked.get() + units).await;
+    pub async fn consume_at_least(&self, units: u64) {
+        self.yield_if_due(self.unchecked.get() + units).await;
     }
 
-    async fn ask(&self, unasked: u64) {
-        self.unasked.set(0);
-        let all = self.asked.get() + unasked;
-        if all < PACE_UNITS && !IS_TURN_OVER.get()() {
-            self.asked.set(all);
+    async fn yield_if_due(&self, unchecked: u64) {
+        self.unchecked.set(0);
+        let total = self.checked.get() + unchecked;
+        if total < YIELD_BUDGET_UNITS && !SHOULD_YIELD.get()() {
+            self.checked.set(total);
         } else {
-            self.asked.set(0);
+            self.checked.set(0);
             futures_lite::future::yield_now().await;
         }
     }
@@ -73,23 +73,23 @@ mod tests {
     use super::*;
 
     /// Returns the number of units consumed, in steps of 100, before the first yield.
-    fn units_until_it_gives_way() -> u64 {
-        let pace = Pace::new();
-        let turns = (1..).find(|_| block_on(poll_once(pace.spent(100))).is_none());
-        turns.expect("the task eventually yields") * 100
+    fn units_until_yield() -> u64 {
+        let budget = YieldBudget::new();
+        let calls = (1..).find(|_| block_on(poll_once(budget.consume(100))).is_none());
+        calls.expect("the task eventually yields") * 100
     }
 
     #[test]
-    fn work_gives_way_after_its_units_or_when_the_turn_is_over() {
-        assert_eq!(units_until_it_gives_way(), PACE_UNITS.next_multiple_of(100));
-        ask_whether_a_turn_is_over(|| true);
-        assert_eq!(units_until_it_gives_way(), PACE_ASKED_UNITS.next_multiple_of(100));
+    fn yields_when_budget_or_time_slice_is_used_up() {
+        assert_eq!(units_until_yield(), YIELD_BUDGET_UNITS.next_multiple_of(100));
+        set_preemption_check(|| true);
+        assert_eq!(units_until_yield(), YIELD_CHECK_UNITS.next_multiple_of(100));
         assert!(
-            block_on(poll_once(Pace::new().spent_at_least(1))).is_none(),
+            block_on(poll_once(YieldBudget::new().consume_at_least(1))).is_none(),
             "should check for preemption immediately"
         );
-        ask_whether_a_turn_is_over(|| false);
-        assert_eq!(units_until_it_gives_way(), PACE_UNITS.next_multiple_of(100));
-        assert!(block_on(poll_once(Pace::new().spent_at_least(1))).is_some());
+        set_preemption_check(|| false);
+        assert_eq!(units_until_yield(), YIELD_BUDGET_UNITS.next_multiple_of(100));
+        assert!(block_on(poll_once(YieldBudget::new().consume_at_least(1))).is_some());
     }
 }

@@ -265,9 +265,9 @@ impl BlockEncoder {
     ) -> Option<()> {
         let presence_of = |column: &Column| match &column.present {
             None => Bitmap::filled(to - from, true),
-            Some(present) => present.part(from, to),
+            Some(present) => present.slice(from, to),
         };
-        let mut left: Vec<Left<'_>> = columns
+        let mut ungrouped: Vec<UngroupedColumn<'_>> = columns
             .iter()
             .map(|&(field, column)| {
                 let bits = presence_of(column);
@@ -276,27 +276,28 @@ impl BlockEncoder {
             })
             .filter(|(_, _, _, count)| *count > 0)
             .collect();
-        if left.is_empty() {
+        if ungrouped.is_empty() {
             return None;
         }
         let mut is_first = true;
-        while !left.is_empty() {
-            let mut rows = left[0].2.clone();
-            for (_, _, bits, _) in &left[1..] {
+        while !ungrouped.is_empty() {
+            let mut rows = ungrouped[0].2.clone();
+            for (_, _, bits, _) in &ungrouped[1..] {
                 rows.words.iter_mut().zip(&bits.words).for_each(|(all, word)| *all |= word);
             }
             let row_count = rows.count();
             // The first group always includes every row, because its extent is the block's extent.
-            let mut chosen: Vec<usize> = (0..left.len()).filter(|&at| left[at].3 * 2 >= row_count).collect();
-            if chosen.is_empty() && !is_first && left.len() > ALIKE_COLUMNS_MIN {
-                self.encode_alike(times, left, from, to);
+            let mut chosen: Vec<usize> =
+                (0..ungrouped.len()).filter(|&at| ungrouped[at].3 * 2 >= row_count).collect();
+            if chosen.is_empty() && !is_first && ungrouped.len() > BULK_GROUPING_COLUMNS_MIN {
+                self.encode_by_presence(times, ungrouped, from, to);
                 return Some(());
             }
             if chosen.is_empty() {
-                let fullest = (0..left.len()).max_by_key(|&at| left[at].3)?;
-                chosen = (0..left.len()).filter(|&at| left[at].2 == left[fullest].2).collect();
+                let fullest = (0..ungrouped.len()).max_by_key(|&at| ungrouped[at].3)?;
+                chosen = (0..ungrouped.len()).filter(|&at| ungrouped[at].2 == ungrouped[fullest].2).collect();
                 if !is_first {
-                    rows = left[fullest].2.clone();
+                    rows = ungrouped[fullest].2.clone();
                 }
             }
             is_first = false;
@@ -305,7 +306,7 @@ impl BlockEncoder {
             let mut group = Vec::with_capacity(chosen.len());
             let mut presences = Vec::with_capacity(chosen.len());
             for &at in &chosen {
-                let (field, column, bits, count) = &left[at];
+                let (field, column, bits, count) = &ungrouped[at];
                 group.push((*field, *column, *count));
                 let present: Vec<bool> = positions.iter().map(|&row| bits.get(row)).collect();
                 presences.push(present);
@@ -313,12 +314,12 @@ impl BlockEncoder {
             self.encode_group(
                 &group_times,
                 group.into_iter(),
-                |at| Some((&presences[at], &left[chosen[at]].2)),
+                |at| Some((&presences[at], &ungrouped[chosen[at]].2)),
                 from,
                 to,
             );
             let mut at = 0;
-            left.retain(|_| {
+            ungrouped.retain(|_| {
                 at += 1;
                 !chosen.contains(&(at - 1))
             });
@@ -327,13 +328,19 @@ impl BlockEncoder {
     }
 
     /// Encodes one group for each set of columns that have identical presence bitmaps.
-    fn encode_alike(&mut self, times: &[i64], mut columns: Vec<Left<'_>>, from: usize, to: usize) {
+    fn encode_by_presence(
+        &mut self,
+        times: &[i64],
+        mut columns: Vec<UngroupedColumn<'_>>,
+        from: usize,
+        to: usize,
+    ) {
         columns.sort_by(|(_, _, bits, _), (_, _, others, _)| bits.words.cmp(&others.words));
         let all = Vec::new();
-        for alike in columns.chunk_by(|(_, _, bits, _), (_, _, others, _)| bits == others) {
-            let group_times: Vec<i64> = alike[0].2.ones().map(|row| times[from + row]).collect();
-            let group = alike.iter().map(|(field, column, _, count)| (*field, *column, *count));
-            self.encode_group(&group_times, group, |at| Some((&all, &alike[at].2)), from, to);
+        for same_presence in columns.chunk_by(|(_, _, bits, _), (_, _, others, _)| bits == others) {
+            let group_times: Vec<i64> = same_presence[0].2.ones().map(|row| times[from + row]).collect();
+            let group = same_presence.iter().map(|(field, column, _, count)| (*field, *column, *count));
+            self.encode_group(&group_times, group, |at| Some((&all, &same_presence[at].2)), from, to);
         }
     }
 
@@ -376,7 +383,7 @@ impl BlockEncoder {
                 (ColumnData::Boolean(values), None) => Values::Boolean(&values[from..to]),
                 (data, bits) => {
                     gathered = gather(data, bits, from, to);
-                    Values::of(&gathered)
+                    Values::from_column(&gathered)
                 }
             };
             encode_column(values, self.temperature, &mut self.hints[field.0 as usize], &mut self.data);
@@ -389,7 +396,7 @@ impl BlockEncoder {
                 statistics: if to - from < STATISTICS_ROWS_MIN {
                     None
                 } else {
-                    statistics::statistics_of(values)
+                    statistics::compute_statistics(values)
                 },
             });
         }
@@ -411,7 +418,7 @@ impl BlockEncoder {
     pub fn checksum(&mut self) {
         let data = &self.data;
         let set =
-            |chunk: &mut Chunk| chunk.crc = Some(checksum::of(&data[chunk.at..chunk.at + chunk.length]));
+            |chunk: &mut Chunk| chunk.crc = Some(checksum::compute(&data[chunk.at..chunk.at + chunk.length]));
         for group in &mut self.groups {
             set(&mut group.times);
             group.columns.iter_mut().for_each(|column| set(&mut column.chunk));
@@ -420,11 +427,11 @@ impl BlockEncoder {
 }
 
 /// A column that has not been assigned to a group yet, with its presence bitmap and value count.
-type Left<'a> = (FieldId, &'a Column, Bitmap, usize);
+type UngroupedColumn<'a> = (FieldId, &'a Column, Bitmap, usize);
 
 /// If more than this many sparse columns remain, they are grouped in a single pass. Otherwise finding each
 /// group would scan all of them again.
-const ALIKE_COLUMNS_MIN: usize = 16;
+const BULK_GROUPING_COLUMNS_MIN: usize = 16;
 
 /// Returns the values of the rows in `from..to` whose bit is set, densely packed.
 fn gather(data: &ColumnData, bits: Option<&Bitmap>, from: usize, to: usize) -> ColumnData {
@@ -487,8 +494,8 @@ pub fn decode_group_column(
         return Err(DecodeError("presence bitmap does not match the null count"));
     }
     let dense = decode_column(column.shape.field_type, bytes, rows - column.nulls)?;
-    let rows_of: Vec<u32> = (0..rows as u32).filter(|&row| bits.get(row as usize)).collect();
-    Ok(Column { data: scatter(&dense, &rows_of, rows), present: Some(bits) })
+    let target_rows: Vec<u32> = (0..rows as u32).filter(|&row| bits.get(row as usize)).collect();
+    Ok(Column { data: scatter(&dense, &target_rows, rows), present: Some(bits) })
 }
 
 fn take_presence<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
@@ -497,23 +504,23 @@ fn take_presence<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
 }
 
 /// Expands `dense` to `rows` slots, storing value `i` in slot `target_rows[i]`.
-fn scatter(dense: &ColumnData, rows_of: &[u32], rows: usize) -> ColumnData {
-    fn place<T: Copy + Default>(dense: &[T], rows_of: &[u32], rows: usize) -> Vec<T> {
+fn scatter(dense: &ColumnData, target_rows: &[u32], rows: usize) -> ColumnData {
+    fn scatter_values<T: Copy + Default>(dense: &[T], target_rows: &[u32], rows: usize) -> Vec<T> {
         let mut out = vec![T::default(); rows];
-        for (&row, &value) in rows_of.iter().zip(dense) {
+        for (&row, &value) in target_rows.iter().zip(dense) {
             out[row as usize] = value;
         }
         out
     }
     match dense {
-        ColumnData::Float(values) => ColumnData::Float(place(values, rows_of, rows)),
-        ColumnData::Integer(values) => ColumnData::Integer(place(values, rows_of, rows)),
-        ColumnData::Unsigned(values) => ColumnData::Unsigned(place(values, rows_of, rows)),
-        ColumnData::Boolean(values) => ColumnData::Boolean(place(values, rows_of, rows)),
+        ColumnData::Float(values) => ColumnData::Float(scatter_values(values, target_rows, rows)),
+        ColumnData::Integer(values) => ColumnData::Integer(scatter_values(values, target_rows, rows)),
+        ColumnData::Unsigned(values) => ColumnData::Unsigned(scatter_values(values, target_rows, rows)),
+        ColumnData::Boolean(values) => ColumnData::Boolean(scatter_values(values, target_rows, rows)),
         ColumnData::String(values) => {
             let mut out = StringColumn { ends: Vec::with_capacity(rows), bytes: values.bytes.clone() };
             let mut end = 0;
-            let mut next = rows_of.iter().zip(&values.ends).peekable();
+            let mut next = target_rows.iter().zip(&values.ends).peekable();
             for row in 0..rows as u32 {
                 if let Some((_, value_end)) = next.next_if(|(at, _)| **at == row) {
                     end = *value_end;
@@ -533,16 +540,16 @@ pub fn join_groups(mut groups: Vec<BlockRows>) -> BlockRows {
     let mut times: Vec<i64> = groups.iter().flat_map(|group| &group.times).copied().collect();
     times.sort();
     times.dedup();
-    let columns = groups.into_iter().flat_map(|group| spread(group, &times)).collect();
+    let columns = groups.into_iter().flat_map(|group| align_columns(group, &times)).collect();
     BlockRows { times, columns }
 }
 
-fn spread(rows: BlockRows, times: &[i64]) -> Vec<(FieldId, Column)> {
+fn align_columns(rows: BlockRows, times: &[i64]) -> Vec<(FieldId, Column)> {
     if rows.times == times {
         return rows.columns;
     }
     let mut at = 0;
-    let rows_of: Vec<u32> = rows
+    let target_rows: Vec<u32> = rows
         .times
         .iter()
         .map(|time| {
@@ -550,14 +557,14 @@ fn spread(rows: BlockRows, times: &[i64]) -> Vec<(FieldId, Column)> {
             at as u32
         })
         .collect();
-    let spread_one = |column: Column| {
+    let align = |column: Column| {
         let mut bits = Bitmap::filled(times.len(), false);
-        for (from, &to) in rows_of.iter().enumerate() {
+        for (from, &to) in target_rows.iter().enumerate() {
             if column.is_present(from) {
                 bits.set(to as usize, true);
             }
         }
-        Column { data: scatter(&column.data, &rows_of, times.len()), present: Some(bits) }
+        Column { data: scatter(&column.data, &target_rows, times.len()), present: Some(bits) }
     };
-    rows.columns.into_iter().map(|(field, column)| (field, spread_one(column))).collect()
+    rows.columns.into_iter().map(|(field, column)| (field, align(column))).collect()
 }

@@ -16,7 +16,7 @@ use super::tag_page::TagPage;
 /// A cache entry that was read from or written to a file. Pages and chunks have been verified, whereas blocks
 /// are verified lazily.
 #[derive(Debug, Clone)]
-pub enum Cached {
+pub enum CacheEntry {
     Page(Rc<IndexPage>),
     TagPage(Rc<TagPage>),
     Bytes(Rc<[u8]>),
@@ -33,12 +33,12 @@ pub struct BlockBytes {
 
 impl BlockBytes {
     /// Wraps data that was read from disk. Its chunks are not verified yet.
-    pub fn read(bytes: &[u8]) -> Rc<Self> {
+    pub fn unverified(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(0) })
     }
 
     /// Wraps data that was just written and needs no verification.
-    pub fn written(bytes: &[u8]) -> Rc<Self> {
+    pub fn verified(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(u64::MAX) })
     }
 
@@ -57,14 +57,14 @@ impl BlockBytes {
 type Key = (u64, u64);
 
 /// Memory overhead per entry.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// Newly written data is cached only while the cache is smaller than this. Recent data is queried most often,
 /// but a write-only workload should not fill the cache.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
 /// Limit on corrupt files waiting to be reported. Any others are detected again on their next read.
-const DAMAGED_MAX: usize = 1_000;
+const CORRUPT_FILES_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub struct BlockCache {
@@ -78,7 +78,7 @@ pub struct BlockCache {
     /// The file descriptors used to read on a cache miss.
     open_files: Rc<OpenFiles>,
     /// Paths of files in which corruption was detected.
-    damaged: RefCell<BTreeSet<String>>,
+    corrupt_files: RefCell<BTreeSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ struct Inner {
 #[derive(Debug)]
 struct Slot {
     key: Key,
-    value: Cached,
+    value: CacheEntry,
     bytes: usize,
     is_used: bool,
 }
@@ -111,16 +111,16 @@ impl BlockCache {
         &self.open_files
     }
 
-    pub fn note_damage(&self, path: &str) {
-        let mut damaged = self.damaged.borrow_mut();
-        if damaged.len() < DAMAGED_MAX {
-            damaged.insert(path.to_owned());
+    pub fn record_corruption(&self, path: &str) {
+        let mut corrupt_files = self.corrupt_files.borrow_mut();
+        if corrupt_files.len() < CORRUPT_FILES_MAX {
+            corrupt_files.insert(path.to_owned());
         }
     }
 
     /// Returns the files in which corruption was detected since the last call.
-    pub fn take_damaged(&self) -> BTreeSet<String> {
-        self.damaged.take()
+    pub fn take_corrupt_files(&self) -> BTreeSet<String> {
+        self.corrupt_files.take()
     }
 
     /// Allocates a cache file ID. IDs are never reused.
@@ -131,7 +131,7 @@ impl BlockCache {
     /// Allocates a cache file ID for a file that is about to be written. The first reader to open `path`
     /// inherits the ID and its entries.
     pub fn begin_file(&self, path: &str) -> u64 {
-        self.forget_written(path);
+        self.evict_written(path);
         let file = self.register_file();
         self.written.borrow_mut().insert(path.to_owned(), file);
         file
@@ -144,15 +144,15 @@ impl BlockCache {
     }
 
     /// Evicts the entries of a file that was written but never opened.
-    pub fn forget_written(&self, path: &str) {
+    pub fn evict_written(&self, path: &str) {
         let written = self.written.borrow_mut().remove(path);
         if let Some(file) = written {
-            self.forget_file(file);
+            self.evict_file(file);
         }
     }
 
     /// Inserts newly written data, unless the cache has reached the size limit for writes.
-    pub fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<Cached>) {
+    pub fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<CacheEntry>) {
         let bytes_max = self.inner.borrow().bytes_max;
         if self.bytes() < WRITTEN_BYTES_MAX.min(bytes_max / 4)
             && let Some(value) = value()
@@ -161,7 +161,7 @@ impl BlockCache {
         }
     }
 
-    pub fn get(&self, file: u64, offset: u64) -> Option<Cached> {
+    pub fn get(&self, file: u64, offset: u64) -> Option<CacheEntry> {
         let mut inner = self.inner.borrow_mut();
         let slot = inner.entries.get(&(file, offset)).copied();
         let found = slot.and_then(|at| inner.slots[at].as_mut());
@@ -174,24 +174,24 @@ impl BlockCache {
     }
 
     /// Returns whether the entry exists, without marking it as used.
-    pub fn has(&self, file: u64, offset: u64) -> bool {
+    pub fn contains(&self, file: u64, offset: u64) -> bool {
         self.inner.borrow().entries.contains_key(&(file, offset))
     }
 
-    pub fn put(&self, file: u64, offset: u64, value: Cached) {
-        let bytes = ENTRY_BYTES
+    pub fn put(&self, file: u64, offset: u64, value: CacheEntry) {
+        let bytes = ENTRY_OVERHEAD_BYTES
             + match &value {
-                Cached::Page(page) => page.memory_bytes(),
-                Cached::TagPage(page) => page.memory_bytes(),
-                Cached::Bytes(bytes) => bytes.len(),
-                Cached::Block(block) => block.bytes.len(),
+                CacheEntry::Page(page) => page.memory_bytes(),
+                CacheEntry::TagPage(page) => page.memory_bytes(),
+                CacheEntry::Bytes(bytes) => bytes.len(),
+                CacheEntry::Block(block) => block.bytes.len(),
             };
         let mut inner = self.inner.borrow_mut();
         let key = (file, offset);
         if bytes > inner.bytes_max / 8 || inner.entries.contains_key(&key) {
             return;
         }
-        inner.make_room(bytes);
+        inner.evict_to_fit(bytes);
         let slot = Some(Slot { key, value, bytes, is_used: false });
         let at = match inner.free.pop() {
             Some(at) => {
@@ -208,7 +208,7 @@ impl BlockCache {
     }
 
     /// Evicts all entries of a file.
-    pub fn forget_file(&self, file: u64) {
+    pub fn evict_file(&self, file: u64) {
         let mut inner = self.inner.borrow_mut();
         for at in 0..inner.slots.len() {
             if inner.slots[at].as_ref().is_some_and(|slot| slot.key.0 == file) {
@@ -229,7 +229,7 @@ impl BlockCache {
 }
 
 impl Inner {
-    fn make_room(&mut self, bytes: usize) {
+    fn evict_to_fit(&mut self, bytes: usize) {
         // Two passes are enough, because the first clears every `is_used` flag.
         let mut steps = self.slots.len() * 2;
         while self.bytes + bytes > self.bytes_max && steps > 0 {
@@ -256,12 +256,12 @@ impl Inner {
 mod tests {
     use super::*;
 
-    fn bytes(length: usize) -> Cached {
-        Cached::Bytes(vec![1; length].into())
+    fn bytes(length: usize) -> CacheEntry {
+        CacheEntry::Bytes(vec![1; length].into())
     }
 
     #[test]
-    fn it_stays_within_its_bound_and_keeps_what_is_used() {
+    fn cache_respects_limit_and_retains_used_entries() {
         let cache = BlockCache::new(100_000);
         cache.put(0, 0, bytes(1000));
         for offset in 1..1000 {
@@ -271,38 +271,38 @@ mod tests {
         }
         assert!(cache.get(0, 1).is_none());
         assert!(cache.get(0, 999).is_some());
-        cache.forget_file(0);
+        cache.evict_file(0);
         assert_eq!(cache.bytes(), 0);
         assert!(cache.get(0, 0).is_none());
     }
 
     #[test]
-    fn what_is_written_is_there_for_who_opens_the_file() {
+    fn written_entries_are_visible_after_open() {
         let cache = BlockCache::new(1 << 20);
         let file = cache.begin_file("a");
         cache.put_written(file, 7, || Some(bytes(100)));
         assert_eq!(cache.open_file("a"), file);
         assert!(cache.get(file, 7).is_some());
         // Once the file is open, its entries are evicted only when the reader is dropped.
-        cache.forget_written("a");
+        cache.evict_written("a");
         assert!(cache.get(file, 7).is_some());
         assert_ne!(cache.open_file("a"), file);
     }
 
     #[test]
-    fn a_file_begun_again_has_nothing_of_the_one_before() {
+    fn rewriting_a_path_evicts_its_old_entries() {
         let cache = BlockCache::new(1 << 20);
         let before = cache.begin_file("a");
         cache.put_written(before, 7, || Some(bytes(100)));
         let file = cache.begin_file("a");
         assert!(cache.get(file, 7).is_none() && cache.get(before, 7).is_none());
         cache.put_written(file, 7, || Some(bytes(100)));
-        cache.forget_written("a");
+        cache.evict_written("a");
         assert_eq!(cache.bytes(), 0);
     }
 
     #[test]
-    fn writes_leave_most_of_the_room_to_reads() {
+    fn writes_fill_at_most_a_quarter_of_the_cache() {
         let cache = BlockCache::new(100_000);
         let file = cache.begin_file("a");
         for offset in 0..100 {
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_big_is_not_kept() {
+    fn oversized_entries_are_not_cached() {
         let cache = BlockCache::new(10_000);
         cache.put(0, 0, bytes(9_000));
         assert_eq!(cache.bytes(), 0);

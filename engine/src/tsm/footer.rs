@@ -97,7 +97,7 @@ impl Footer {
         }
         let mut bytes = [0; FOOTER_BYTES];
         bytes[..out.len()].copy_from_slice(&out);
-        let crc = checksum::of(&bytes[..FOOTER_BYTES - 4]);
+        let crc = checksum::compute(&bytes[..FOOTER_BYTES - 4]);
         bytes[FOOTER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
@@ -109,8 +109,8 @@ impl Footer {
         if bytes[..8] != MAGIC[..] {
             return Err(DecodeError("footer: not a Tidemark TSM file"));
         }
-        let known = tail.try_into().map_err(|_| DecodeError("footer: invalid length"))?;
-        if !checksum::is(bytes, u32::from_le_bytes(known)) {
+        let stored_crc = tail.try_into().map_err(|_| DecodeError("footer: invalid length"))?;
+        if !checksum::verify(bytes, u32::from_le_bytes(stored_crc)) {
             return Err(DecodeError("footer: checksum mismatch"));
         }
         let bytes = &mut bytes;

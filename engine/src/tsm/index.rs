@@ -47,7 +47,7 @@ const PAGE_HEADER_BYTES: usize = 32;
 const CONTINUES: u32 = 1;
 
 const INLINE: u8 = 1;
-const BEFORE: u8 = 2;
+const NEGATIVE_START: u8 = 2;
 
 /// Decodes the next prefix-compressed key into `key`, which must hold the previous key.
 pub(super) fn take_key(bytes: &mut &[u8], key: &mut Vec<u8>) -> Result<(), DecodeError> {
@@ -58,8 +58,8 @@ pub(super) fn take_key(bytes: &mut &[u8], key: &mut Vec<u8>) -> Result<(), Decod
     Ok(())
 }
 
-pub(super) fn put_key(out: &mut Vec<u8>, before: &[u8], key: &[u8]) {
-    let shared = shared_prefix(before, key);
+pub(super) fn put_key(out: &mut Vec<u8>, previous: &[u8], key: &[u8]) {
+    let shared = shared_prefix(previous, key);
     put_varint(out, shared as u64);
     put_varint(out, (key.len() - shared) as u64);
     out.extend_from_slice(&key[shared..]);
@@ -134,7 +134,7 @@ impl PageBuilder {
         let out = &mut self.blocks;
         let from = if self.block_count == 0 { base } else { self.last_max_time };
         let is_before = extent.min_time < from;
-        out.push((u8::from(extent.is_inline) * INLINE) | (u8::from(is_before) * BEFORE));
+        out.push((u8::from(extent.is_inline) * INLINE) | (u8::from(is_before) * NEGATIVE_START));
         put_varint(out, extent.rows as u64);
         put_scaled(out, extent.min_time.abs_diff(from));
         put_scaled(out, extent.max_time.abs_diff(extent.min_time));
@@ -286,9 +286,9 @@ impl TopLevel {
             let min_time = take_u64(bytes)? as i64;
             let max_time = min_time.wrapping_add(take_varint(bytes)? as i64);
             end = offset.checked_add(u64::from(length)).ok_or(BAD)?;
-            let is_ordered = pages.last().is_none_or(|before| match continues {
-                true => before.key <= key,
-                false => before.key < key,
+            let is_ordered = pages.last().is_none_or(|previous| match continues {
+                true => previous.key <= key,
+                false => previous.key < key,
             });
             if end > limit || !is_ordered || (continues && pages.is_empty()) {
                 return Err(BAD);
@@ -413,7 +413,7 @@ impl IndexPage {
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
-    pub fn has_data(&self) -> bool {
+    pub fn has_external_data(&self) -> bool {
         self.data_base < self.offset
     }
 
@@ -446,7 +446,7 @@ impl IndexPage {
         entries: Range<usize>,
         out: &mut Vec<BlockEntry>,
     ) -> Result<(), DecodeError> {
-        self.each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
+        self.for_each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
     }
 
     /// Returns the fewest trailing blocks of a series that overlap `time` and total at least `rows` rows.
@@ -456,9 +456,9 @@ impl IndexPage {
         time: TimeRange,
         rows: usize,
     ) -> Result<NewestBlocks, DecodeError> {
-        let (mut newest, mut newest_rows) = (VecDeque::<PlacedBlock>::new(), 0);
+        let (mut newest, mut newest_rows) = (VecDeque::<BlockInfo>::new(), 0);
         let mut older: Option<TimeRange> = None;
-        self.each_block(entries, |block| {
+        self.for_each_block(entries, |block| {
             if !block.overlaps(&time) {
                 return;
             }
@@ -477,10 +477,10 @@ impl IndexPage {
         Ok(NewestBlocks { blocks: newest.into_iter().map(entry).collect(), older })
     }
 
-    fn each_block(
+    fn for_each_block(
         &self,
         entries: Range<usize>,
-        mut each: impl FnMut(PlacedBlock),
+        mut visit: impl FnMut(BlockInfo),
     ) -> Result<(), DecodeError> {
         const BAD: DecodeError = DecodeError("malformed block entry");
         let end = entries.end;
@@ -495,7 +495,7 @@ impl IndexPage {
             let flags = take_byte(&mut bytes)?;
             let rows = take_count(&mut bytes, BLOCK_ROWS_MAX)?;
             let distance = take_scaled(&mut bytes)?;
-            let min_time = match flags & BEFORE {
+            let min_time = match flags & NEGATIVE_START {
                 0 => from.checked_add_unsigned(distance),
                 _ => from.checked_sub_unsigned(distance),
             };
@@ -510,7 +510,7 @@ impl IndexPage {
             if rows == 0 || data_at.checked_add(data_length).is_none_or(|data_end| data_end > self.offset) {
                 return Err(BAD);
             }
-            each(PlacedBlock {
+            visit(BlockInfo {
                 table_at: table_at as u32,
                 table_length: table_length as u32,
                 shape: shape as u32,
@@ -540,12 +540,12 @@ pub struct NewestBlocks {
 #[derive(Debug, Clone)]
 pub struct BlockEntry {
     page: Rc<IndexPage>,
-    block: PlacedBlock,
+    block: BlockInfo,
 }
 
 /// The decoded fields of a block entry.
 #[derive(Debug, Clone, Copy)]
-pub struct PlacedBlock {
+pub struct BlockInfo {
     table_at: u32,
     table_length: u32,
     shape: u32,
@@ -564,14 +564,14 @@ pub struct PlacedBlock {
 }
 
 impl Deref for BlockEntry {
-    type Target = PlacedBlock;
+    type Target = BlockInfo;
 
-    fn deref(&self) -> &PlacedBlock {
+    fn deref(&self) -> &BlockInfo {
         &self.block
     }
 }
 
-impl PlacedBlock {
+impl BlockInfo {
     /// Returns whether the block's time range overlaps `range`.
     pub fn overlaps(&self, range: &TimeRange) -> bool {
         self.min_time < range.end && self.max_time >= range.start
@@ -607,8 +607,8 @@ impl BlockEntry {
     pub fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
         let mut bytes = self.table_bytes();
         let (groups, length) = take_chunks(self.shape(), self.extent(), &mut bytes)?;
-        let want = if self.is_inline { bytes.len() as u64 } else { self.data_length };
-        if length as u64 != want || (!self.is_inline && !bytes.is_empty()) {
+        let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };
+        if length as u64 != expected || (!self.is_inline && !bytes.is_empty()) {
             return Err(DecodeError("chunk table does not match the block length"));
         }
         Ok((groups, bytes))

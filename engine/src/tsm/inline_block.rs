@@ -40,15 +40,15 @@ impl PlainBlock<'_> {
         let entry = self.entry;
         let rows = entry.rows as usize;
         let mut table = entry.table_bytes();
-        let all = table.len();
-        let times_length = take_count(&mut table, all)?;
+        let max_length = table.len();
+        let times_length = take_count(&mut table, max_length)?;
         let mut data = table;
         for _ in self.columns {
-            take_count(&mut data, all)?;
+            take_count(&mut data, max_length)?;
         }
         timestamp::decode(take_bytes(&mut data, times_length)?, rows, entry.min_time, entry.max_time, times)?;
         for (shape, column) in self.columns.iter().zip(columns) {
-            let length = take_count(&mut table, all)?;
+            let length = take_count(&mut table, max_length)?;
             let bytes = take_bytes(&mut data, length)?;
             append_column(bytes, rows, shape.field_type, &mut column.data)?;
         }

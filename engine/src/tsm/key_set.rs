@@ -8,10 +8,10 @@ use std::collections::hash_map::{DefaultHasher, RandomState};
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::LazyLock;
 
-static SECRETS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
+static SEEDS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
 /// Maximum number of fingerprints cached per file.
-const KEPT_MAX: usize = 16;
+const CACHED_SETS_MAX: usize = 16;
 
 /// A fingerprint of one measurement's series, which are contiguous in the file.
 #[derive(Debug, Clone, Copy)]
@@ -30,26 +30,21 @@ impl KeySet {
 }
 
 /// Builds a [`KeySet`] from all series of a measurement, in order.
-pub struct KeySetWalk {
+pub struct KeySetBuilder {
     hashers: [DefaultHasher; 2],
     first: u32,
     count: u32,
     has_gap: bool,
 }
 
-impl Default for KeySetWalk {
+impl Default for KeySetBuilder {
     fn default() -> Self {
-        Self {
-            hashers: SECRETS.each_ref().map(BuildHasher::build_hasher),
-            first: 0,
-            count: 0,
-            has_gap: false,
-        }
+        Self { hashers: SEEDS.each_ref().map(BuildHasher::build_hasher), first: 0, count: 0, has_gap: false }
     }
 }
 
-impl KeySetWalk {
-    pub fn pass(&mut self, position: u32, key: &[u8]) {
+impl KeySetBuilder {
+    pub fn add(&mut self, position: u32, key: &[u8]) {
         if self.count == 0 {
             self.first = position;
         }
@@ -79,10 +74,10 @@ impl KeySets {
         self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, set)| *set)
     }
 
-    pub fn keep(&self, measurement: &[u8], set: KeySet) {
-        let mut kept = self.0.borrow_mut();
-        if kept.len() < KEPT_MAX && !kept.iter().any(|(name, _)| name == measurement) {
-            kept.push((measurement.to_vec(), set));
+    pub fn insert(&self, measurement: &[u8], set: KeySet) {
+        let mut sets = self.0.borrow_mut();
+        if sets.len() < CACHED_SETS_MAX && !sets.iter().any(|(name, _)| name == measurement) {
+            sets.push((measurement.to_vec(), set));
         }
     }
 }
@@ -92,13 +87,13 @@ mod tests {
     use super::*;
 
     fn set(first: u32, keys: &[&str]) -> KeySet {
-        let mut walk = KeySetWalk::default();
-        (first..).zip(keys).for_each(|(position, key)| walk.pass(position, key.as_bytes()));
-        walk.finish().expect("contiguous series")
+        let mut builder = KeySetBuilder::default();
+        (first..).zip(keys).for_each(|(position, key)| builder.add(position, key.as_bytes()));
+        builder.finish().expect("contiguous series")
     }
 
     #[test]
-    fn sets_are_equal_when_they_hold_the_same_series_wherever_they_stand() {
+    fn equality_depends_on_keys_not_positions() {
         assert!(set(0, &["m,a=1", "m,a=2"]).equals(&set(7, &["m,a=1", "m,a=2"])));
         assert!(!set(0, &["m,a=1", "m,a=2"]).equals(&set(0, &["m,a=1", "m,a=3"])));
         assert!(!set(0, &["m,a=1", "m,a=2"]).equals(&set(0, &["m,a=1"])));
@@ -109,11 +104,11 @@ mod tests {
     }
 
     #[test]
-    fn series_with_others_between_are_no_set() {
-        let mut walk = KeySetWalk::default();
-        walk.pass(0, b"m");
-        walk.pass(2, b"m,a=1");
-        assert!(walk.finish().is_none());
-        assert!(KeySetWalk::default().finish().is_none());
+    fn non_contiguous_series_have_no_key_set() {
+        let mut builder = KeySetBuilder::default();
+        builder.add(0, b"m");
+        builder.add(2, b"m,a=1");
+        assert!(builder.finish().is_none());
+        assert!(KeySetBuilder::default().finish().is_none());
     }
 }

@@ -73,11 +73,13 @@ pub use block::{BLOCK_ROWS_MAX, BlockRows};
 pub use block_cache::BlockCache;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
-pub use key_set::{KeySet, KeySetWalk};
-pub use reader::{ColumnSummary, SeriesCursor, SeriesEntry, TagValues, TsmReader, UnlistedBlocks, Wanted};
+pub use key_set::{KeySet, KeySetBuilder};
+pub use reader::{
+    ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
+};
 pub use schema::Schema;
 pub use scrub::Scrub;
-pub use statistics::{Extent, Statistics, sum_of_floats};
+pub use statistics::{Aggregates, Statistics, sum_of_floats};
 pub use writer::TsmWriter;
 
 /// Identifies a field (measurement, name and type) within one file.

@@ -14,11 +14,11 @@ pub struct OpenFiles {
     /// `None` means unlimited.
     max: Cell<Option<usize>>,
     /// The eviction queue, oldest first. A file that was read since the last sweep moves to the back.
-    open: RefCell<VecDeque<Weak<dyn Closing>>>,
+    open: RefCell<VecDeque<Weak<dyn Closable>>>,
 }
 
 /// A file that can be closed, independent of its `Disk` type.
-trait Closing {
+trait Closable {
     /// Closes the file unless it is being read or was read since the last call. Returns whether it is closed.
     fn close_if_idle(&self) -> bool;
 }
@@ -36,7 +36,7 @@ struct Handle<D: Disk> {
     is_used: Cell<bool>,
 }
 
-impl<D: Disk> Closing for Handle<D> {
+impl<D: Disk> Closable for Handle<D> {
     fn close_if_idle(&self) -> bool {
         let mut file = self.file.borrow_mut();
         let is_reading = file.as_ref().is_some_and(|file| Rc::strong_count(file) > 1);
@@ -65,7 +65,7 @@ impl OpenFiles {
         self.open.borrow().len()
     }
 
-    fn add(&self, file: Weak<dyn Closing>) {
+    fn add(&self, file: Weak<dyn Closable>) {
         let Some(max) = self.max.get() else { return };
         let mut open = self.open.borrow_mut();
         open.push_back(file);
@@ -99,13 +99,13 @@ impl<D: Disk> OpenFile<D> {
             return Ok(file.clone());
         }
         let opened = Rc::new(self.disk.open(&self.path, OpenMode::Read).await?);
-        let mut known = self.handle.file.borrow_mut();
-        if let Some(file) = &*known {
+        let mut slot = self.handle.file.borrow_mut();
+        if let Some(file) = &*slot {
             return Ok(file.clone());
         }
-        *known = Some(opened.clone());
-        drop(known);
-        let handle: Rc<dyn Closing> = self.handle.clone();
+        *slot = Some(opened.clone());
+        drop(slot);
+        let handle: Rc<dyn Closable> = self.handle.clone();
         self.files.add(Rc::downgrade(&handle));
         Ok(opened)
     }
@@ -135,7 +135,7 @@ mod tests {
     use crate::disk::sim::SimDisk;
 
     #[test]
-    fn more_files_are_read_than_may_be_open() {
+    fn files_are_reopened_when_over_the_limit() {
         block_on(async {
             let (disk, open) = (SimDisk::new(1), Rc::<OpenFiles>::default());
             open.set_max(3);

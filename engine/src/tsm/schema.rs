@@ -77,13 +77,13 @@ impl Schema {
 
     /// Returns the ID of a measurement, adding it if it is new.
     pub fn add_measurement(&mut self, name: &[u8]) -> u32 {
-        if let Some(&number) = self.by_name.get(name) {
-            return number;
+        if let Some(&id) = self.by_name.get(name) {
+            return id;
         }
-        let number = self.measurements.len() as u32;
+        let id = self.measurements.len() as u32;
         self.measurements.push(MeasurementEntry { name: name.to_vec(), tag_keys: Vec::new() });
-        self.by_name.insert(name.to_vec(), number);
-        number
+        self.by_name.insert(name.to_vec(), id);
+        id
     }
 
     pub fn measurement(&self, name: &[u8]) -> Option<u32> {
@@ -91,7 +91,7 @@ impl Schema {
     }
 
     /// Returns whether the schema contains the measurement and tag key that `key` refers to.
-    pub fn has(&self, key: &TagKey<'_>) -> bool {
+    pub fn contains(&self, key: &TagKey<'_>) -> bool {
         let entry = self.measurements.get(key.measurement as usize);
         entry.is_some_and(|entry| key.tag_key.is_none_or(|at| usize::from(at) < entry.tag_keys.len()))
     }
@@ -112,16 +112,16 @@ impl Schema {
 
     /// Returns a measurement's fields like [`Self::fields_of`], but includes the version columns.
     pub fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
-        let Some(number) = self.measurement(measurement) else { return Vec::new() };
+        let Some(id) = self.measurement(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
         let all = self.by_measurement.0.get_or_init(|| {
             let mut all: Vec<u32> = (0..self.fields.len() as u32).collect();
             all.sort_by_key(measurement_of);
             all
         });
-        let start = all.partition_point(|at| measurement_of(at) < number);
-        let its = all[start..].iter().take_while(|at| measurement_of(at) == number);
-        let mut fields: Vec<_> = its
+        let start = all.partition_point(|at| measurement_of(at) < id);
+        let matching = all[start..].iter().take_while(|at| measurement_of(at) == id);
+        let mut fields: Vec<_> = matching
             .map(|&at| {
                 let field = &self.fields[at as usize];
                 (FieldId(at), field.name.as_slice(), field.field_type)
@@ -138,9 +138,9 @@ impl Schema {
 
     /// Returns a measurement's tag keys in sorted order.
     pub fn tag_keys_of(&self, measurement: &[u8]) -> Vec<&[u8]> {
-        let Some(number) = self.measurement(measurement) else { return Vec::new() };
+        let Some(id) = self.measurement(measurement) else { return Vec::new() };
         let mut keys: Vec<&[u8]> =
-            self.measurements[number as usize].tag_keys.iter().map(Vec::as_slice).collect();
+            self.measurements[id as usize].tag_keys.iter().map(Vec::as_slice).collect();
         keys.sort_unstable();
         keys
     }
@@ -167,13 +167,13 @@ impl Schema {
             put_name(&field.name, out);
         }
         put_varint(out, self.tag_pages.len() as u64);
-        let mut before: &[u8] = &[];
+        let mut previous: &[u8] = &[];
         for page in &self.tag_pages {
-            put_key(out, before, &page.first_key);
+            put_key(out, previous, &page.first_key);
             out.extend_from_slice(&page.offset.to_le_bytes());
             out.extend_from_slice(&page.length.to_le_bytes());
             out.extend_from_slice(&page.crc.to_le_bytes());
-            before = &page.first_key;
+            previous = &page.first_key;
         }
     }
 
@@ -186,13 +186,13 @@ impl Schema {
             Ok(take_bytes(bytes, length)?.to_vec())
         };
         let mut schema = Self::default();
-        for number in 0..take_length(bytes)? {
+        for id in 0..take_length(bytes)? {
             let name = take_name(bytes)?;
             let mut tag_keys = Vec::new();
             for _ in 0..take_length(bytes)? {
                 tag_keys.push(take_name(bytes)?);
             }
-            schema.by_name.insert(name.clone(), number as u32);
+            schema.by_name.insert(name.clone(), id as u32);
             schema.measurements.push(MeasurementEntry { name, tag_keys });
         }
         for _ in 0..take_length(bytes)? {

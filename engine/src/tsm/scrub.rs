@@ -6,7 +6,7 @@
 use super::reader::TsmReader;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// A scrub in progress. It keeps the file open.
 pub struct Scrub<D: Disk> {
@@ -22,7 +22,7 @@ impl<D: Disk> Scrub<D> {
 
     /// Verifies the next part of the file and returns the number of bytes read, or `None` at the end. The
     /// scrub can continue after an error.
-    pub async fn step(&mut self, pace: &Pace) -> Option<Result<u64>> {
+    pub async fn step(&mut self, pace: &YieldBudget) -> Option<Result<u64>> {
         let page = self.page;
         if page.is_some_and(|page| page >= self.file.page_count()) {
             return None;

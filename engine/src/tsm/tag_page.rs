@@ -10,92 +10,93 @@ use crate::codec::varint::{take_bytes, take_count, take_length};
 use crate::model::batch::shared_prefix;
 
 /// Keys per restart point. A lookup scans half this many on average, at about 3 ns each.
-const KEYS_A_MARK: usize = 32;
+const RESTART_INTERVAL: usize = 32;
 
 /// Restart points may use at most 1/N of the page's size. The limit is needed because they store full keys,
 /// which can be much longer than the prefix-compressed keys in the page.
-const MARKS_PART: usize = 4;
+const RESTARTS_SIZE_DIVISOR: usize = 4;
 
 /// A verified tag page.
 #[derive(Debug, Default)]
 pub struct TagPage {
     pub bytes: Box<[u8]>,
     /// Built by the first lookup, because sequential reads do not need them.
-    marks: OnceCell<Marks>,
+    restarts: OnceCell<RestartPoints>,
 }
 
 /// A sorted sample of a page's keys, stored in full, each with the offset of the entry that follows it.
 #[derive(Debug, Default)]
-struct Marks {
+struct RestartPoints {
     keys: Vec<u8>,
-    marks: Vec<Mark>,
+    restarts: Vec<RestartPoint>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct RestartPoint {
     /// End offset of the key in `RestartPoints::keys`. It starts where the previous key ends.
     key_end: u32,
-    behind: u32,
+    next_offset: u32,
 }
 
 impl TagPage {
     pub fn new(bytes: Vec<u8>) -> Self {
-        Self { bytes: bytes.into(), marks: OnceCell::new() }
+        Self { bytes: bytes.into(), restarts: OnceCell::new() }
     }
 
     /// Returns an upper bound on memory usage, including the restart points.
     pub fn memory_bytes(&self) -> usize {
-        self.bytes.len() + self.bytes.len() / MARKS_PART
+        self.bytes.len() + self.bytes.len() / RESTARTS_SIZE_DIVISOR
     }
 
     /// Returns the encoded posting list for a key, or `None` if the page does not contain the key.
-    pub fn find(&self, wanted: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
-        let marks = match self.marks.get() {
-            Some(marks) => marks,
+    pub fn find(&self, target: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
+        let restarts = match self.restarts.get() {
+            Some(restarts) => restarts,
             None => {
-                let marks = Marks::of(&self.bytes)?;
-                self.marks.get_or_init(|| marks)
+                let restarts = RestartPoints::build(&self.bytes)?;
+                self.restarts.get_or_init(|| restarts)
             }
         };
-        let (before, behind) = marks.last_before(wanted);
-        find_behind(before, &self.bytes[behind..], wanted)
+        let (previous, next_offset) = restarts.last_before(target);
+        find_after(previous, &self.bytes[next_offset..], target)
     }
 }
 
-impl Marks {
-    fn of(page: &[u8]) -> Result<Self, DecodeError> {
-        let (mut marks, mut key, mut rest, mut count) = (Self::default(), Vec::new(), page, 0);
+impl RestartPoints {
+    fn build(page: &[u8]) -> Result<Self, DecodeError> {
+        let (mut restarts, mut key, mut rest, mut count) = (Self::default(), Vec::new(), page, 0);
         while !rest.is_empty() {
             take_entry(&mut rest, &mut key)?;
             count += 1;
-            let bytes = marks.keys.len() + key.len() + (marks.marks.len() + 1) * size_of::<Mark>();
-            if count % KEYS_A_MARK == 0 && bytes <= page.len() / MARKS_PART {
-                marks.keys.extend_from_slice(&key);
-                let behind = (page.len() - rest.len()) as u32;
-                marks.marks.push(Mark { key_end: marks.keys.len() as u32, behind });
+            let bytes =
+                restarts.keys.len() + key.len() + (restarts.restarts.len() + 1) * size_of::<RestartPoint>();
+            if count % RESTART_INTERVAL == 0 && bytes <= page.len() / RESTARTS_SIZE_DIVISOR {
+                restarts.keys.extend_from_slice(&key);
+                let next_offset = (page.len() - rest.len()) as u32;
+                restarts.restarts.push(RestartPoint { key_end: restarts.keys.len() as u32, next_offset });
             }
         }
-        marks.keys.shrink_to_fit();
-        marks.marks.shrink_to_fit();
-        Ok(marks)
+        restarts.keys.shrink_to_fit();
+        restarts.restarts.shrink_to_fit();
+        Ok(restarts)
     }
 
     fn key(&self, at: usize) -> &[u8] {
-        let start = at.checked_sub(1).map_or(0, |before| self.marks[before].key_end);
-        &self.keys[start as usize..self.marks[at].key_end as usize]
+        let start = at.checked_sub(1).map_or(0, |previous| self.restarts[previous].key_end);
+        &self.keys[start as usize..self.restarts[at].key_end as usize]
     }
 
     /// Returns the last restart key that is less than `target`, and the offset of the entry after it.
-    fn last_before(&self, wanted: &[u8]) -> (&[u8], usize) {
-        let (mut low, mut high) = (0, self.marks.len());
+    fn last_before(&self, target: &[u8]) -> (&[u8], usize) {
+        let (mut low, mut high) = (0, self.restarts.len());
         while low < high {
             let middle = low.midpoint(high);
-            match self.key(middle) < wanted {
+            match self.key(middle) < target {
                 true => low = middle + 1,
                 false => high = middle,
             }
         }
-        low.checked_sub(1).map_or((b"", 0), |at| (self.key(at), self.marks[at].behind as usize))
+        low.checked_sub(1).map_or((b"", 0), |at| (self.key(at), self.restarts[at].next_offset as usize))
     }
 }
 
@@ -104,13 +105,13 @@ impl Marks {
 ///
 /// Keys are never reconstructed. If a key shares a longer prefix with its predecessor than the predecessor
 /// does with `target`, then it is also less than `target` and can be skipped.
-fn find_behind<'a>(
-    before: &[u8],
+fn find_after<'a>(
+    previous: &[u8],
     mut bytes: &'a [u8],
-    wanted: &[u8],
+    target: &[u8],
 ) -> Result<Option<&'a [u8]>, DecodeError> {
     // The length of the previous key, and the length of its common prefix with the target.
-    let (mut length, mut matched) = (before.len(), shared_prefix(before, wanted));
+    let (mut length, mut matched) = (previous.len(), shared_prefix(previous, target));
     while !bytes.is_empty() {
         let shared = take_count(&mut bytes, length)?;
         let suffix_length = take_length(&mut bytes)?;
@@ -121,7 +122,7 @@ fn find_behind<'a>(
         if shared > matched {
             continue;
         }
-        let rest = &wanted[shared..];
+        let rest = &target[shared..];
         let common = shared_prefix(suffix, rest);
         match suffix[common..].first().cmp(&rest[common..].first()) {
             Ordering::Less => matched = shared + common,
@@ -166,34 +167,34 @@ mod tests {
         /// Covers keys before, at and after restart points, and absent keys that are a prefix or an extension
         /// of a stored key.
         #[test]
-        fn a_key_is_found_by_itself_as_among_all(keys in prop::collection::btree_set("[a-c]{0,12}", 1..300)) {
+        fn lookup_matches_sequential_scan(keys in prop::collection::btree_set("[a-c]{0,12}", 1..300)) {
             let mut builder = TagBuilder::default();
             for (position, value) in keys.iter().enumerate() {
                 builder.add(0, Some(0), value.as_bytes(), position as u32);
             }
             let others = keys.iter().flat_map(|key| [format!("{key}b"), key[..key.len() / 2].to_owned()]);
-            let wanted: Vec<String> = keys.iter().cloned().chain(others).collect();
+            let target: Vec<String> = keys.iter().cloned().chain(others).collect();
             for (bytes, _) in builder.into_pages() {
                 let page = TagPage::new(bytes);
-                for value in &wanted {
+                for value in &target {
                     let key = [&key_prefix(0, Some(0))[..], value.as_bytes()].concat();
-                    let mut among_all = None;
+                    let mut scanned = None;
                     let visited = visit_page(&page.bytes, |found, positions| {
                         if found == key {
-                            among_all = Some(positions.to_vec());
+                            scanned = Some(positions.to_vec());
                         }
                         Ok(true)
                     });
                     prop_assert!(visited.is_ok());
                     let found = page.find(&key).expect("valid page");
-                    prop_assert_eq!(found.map(<[u8]>::to_vec), among_all, "{}", value);
+                    prop_assert_eq!(found.map(<[u8]>::to_vec), scanned, "{}", value);
                 }
             }
         }
     }
 
     #[test]
-    fn marks_of_long_keys_that_are_small_in_their_page_stay_small() {
+    fn restart_points_for_long_keys_stay_within_limit() {
         let mut builder = TagBuilder::default();
         let values: Vec<String> =
             (0..1_000).map(|number| format!("{}{number:04}", "x".repeat(10_000))).collect();
@@ -207,9 +208,13 @@ mod tests {
                 page.find(&key).expect("valid page").is_some()
             });
             assert!(found.count() > 0);
-            let marks = page.marks.get().expect("built by the first lookup");
-            let held = marks.keys.capacity() + marks.marks.capacity() * size_of::<Mark>();
-            assert!(page.bytes.len() + held <= page.memory_bytes(), "{held} bytes of restart points");
+            let restarts = page.restarts.get().expect("built by the first lookup");
+            let restart_bytes =
+                restarts.keys.capacity() + restarts.restarts.capacity() * size_of::<RestartPoint>();
+            assert!(
+                page.bytes.len() + restart_bytes <= page.memory_bytes(),
+                "{restart_bytes} bytes of restart points"
+            );
         }
     }
 }

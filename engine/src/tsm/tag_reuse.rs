@@ -13,49 +13,49 @@ use super::schema::Schema;
 use super::tags::TagBuilder;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// The tag pages of an input that contains every series written so far, at the same positions.
-pub(super) struct Followed<D: Disk> {
+pub(super) struct ReusableTagPages<D: Disk> {
     reader: TsmReader<D>,
     pub schema: Rc<Schema>,
 }
 
 /// Approximate cost in nanoseconds of adding one series to a posting list.
-const NOTED_NS: u64 = 40;
+const POSTING_COST_NS: u64 = 40;
 
-impl<D: Disk> Followed<D> {
+impl<D: Disk> ReusableTagPages<D> {
     pub async fn new(reader: &TsmReader<D>) -> Result<Self> {
         Ok(Self { schema: reader.schema().await?, reader: reader.clone() })
     }
 
     /// Returns the number of series in the input file.
-    pub fn series(&self) -> u32 {
+    pub fn series_count(&self) -> u32 {
         self.reader.meta().series
     }
 
     /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Bypasses the block
     /// cache.
-    pub async fn pages(&self, at: usize) -> Result<Vec<Vec<u8>>> {
+    pub async fn read_pages(&self, at: usize) -> Result<Vec<Vec<u8>>> {
         self.reader.read_tag_pages(&self.schema, at).await
     }
 
     /// Adds the postings of the series at positions below `end` to `tags`.
-    pub async fn note_tags(&self, end: u32, tags: &mut TagBuilder, pace: &Pace) -> Result<()> {
+    pub async fn load_postings(&self, end: u32, tags: &mut TagBuilder, pace: &YieldBudget) -> Result<()> {
         if end == 0 {
             return Ok(());
         }
         let mut at = 0;
         while at < self.schema.tag_pages.len() {
-            for page in self.pages(at).await? {
-                let noted = self.reader.visit_postings(&self.schema, at, &page, |key, positions| {
-                    let before = positions.partition_point(|position| *position < end);
-                    for &position in &positions[..before] {
+            for page in self.read_pages(at).await? {
+                let added = self.reader.visit_postings(&self.schema, at, &page, |key, positions| {
+                    let count = positions.partition_point(|position| *position < end);
+                    for &position in &positions[..count] {
                         tags.add(key.measurement, key.tag_key, key.value, position);
                     }
-                    before as u64
+                    count as u64
                 })?;
-                pace.spent(NOTED_NS * noted + page.len() as u64).await;
+                pace.consume(POSTING_COST_NS * added + page.len() as u64).await;
                 at += 1;
             }
         }
@@ -91,16 +91,16 @@ mod tests {
         disk: &SimDisk,
         path: &str,
         keys: &BTreeSet<Vec<u8>>,
-        followed: Option<(&TsmReader<SimDisk>, &BTreeSet<Vec<u8>>)>,
+        tag_source: Option<(&TsmReader<SimDisk>, &BTreeSet<Vec<u8>>)>,
     ) -> Result<TsmReader<SimDisk>> {
         let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?;
-        if let Some((reader, _)) = followed {
-            writer = writer.follow(reader).await?;
+        if let Some((reader, _)) = tag_source {
+            writer = writer.reuse_tags_from(reader).await?;
         }
-        let theirs: BTreeMap<&Vec<u8>, u32> =
-            followed.iter().flat_map(|(_, theirs)| theirs.iter().zip(0..)).collect();
+        let source_keys: BTreeMap<&Vec<u8>, u32> =
+            tag_source.iter().flat_map(|(_, source_keys)| source_keys.iter().zip(0..)).collect();
         for key in keys {
-            writer.begin_series_at(key, theirs.get(key).copied())?;
+            writer.begin_series_at(key, source_keys.get(key).copied())?;
             let field = writer.field(b"value", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7]), present: None };
             writer.write_rows(&[5], &[(field, &column)]).await?;
@@ -129,17 +129,17 @@ mod tests {
         Ok(postings)
     }
 
-    fn postings_wanted(keys: &BTreeSet<Vec<u8>>) -> Postings {
-        let mut wanted = Postings::new();
+    fn expected_postings(keys: &BTreeSet<Vec<u8>>) -> Postings {
+        let mut expected = Postings::new();
         for (position, key) in (0..).zip(keys) {
             let measurement = series_key::measurement(key).into_owned();
-            wanted.entry((measurement.clone(), None, Vec::new())).or_default().push(position);
+            expected.entry((measurement.clone(), None, Vec::new())).or_default().push(position);
             for (name, value) in series_key::tags(key) {
                 let key = (measurement.clone(), Some(name.into_owned()), value.into_owned());
-                wanted.entry(key).or_default().push(position);
+                expected.entry(key).or_default().push(position);
             }
         }
-        wanted
+        expected
     }
 
     async fn disk() -> SimDisk {
@@ -151,25 +151,25 @@ mod tests {
     proptest! {
         /// The output may have the same series as the input, or additional series at any position.
         #[test]
-        fn postings_are_those_of_the_series_written(
-            theirs in prop::collection::btree_set((0u8..3, 0u16..400, 0u8..5), 1..120),
+        fn postings_match_the_written_series(
+            source_keys in prop::collection::btree_set((0u8..3, 0u16..400, 0u8..5), 1..120),
             more in prop::collection::btree_set((0u8..4, 0u16..400, 0u8..6), 0..3),
         ) {
-            let theirs: BTreeSet<Vec<u8>> = theirs.into_iter().map(key).collect();
-            let all: BTreeSet<Vec<u8>> = more.into_iter().map(key).chain(theirs.clone()).collect();
+            let source_keys: BTreeSet<Vec<u8>> = source_keys.into_iter().map(key).collect();
+            let all: BTreeSet<Vec<u8>> = more.into_iter().map(key).chain(source_keys.clone()).collect();
             block_on(async {
                 let disk = disk().await;
-                let reader = write(&disk, "data/1.tsm", &theirs, None).await.expect("written");
-                let source = Some((&reader, &theirs));
+                let reader = write(&disk, "data/1.tsm", &source_keys, None).await.expect("written");
+                let source = Some((&reader, &source_keys));
                 let merged = write(&disk, "data/2.tsm", &all, source).await.expect("written");
                 merged.verify().await.expect("valid file");
-                assert_eq!(postings_of(&merged).await.expect("reads"), postings_wanted(&all));
+                assert_eq!(postings_of(&merged).await.expect("reads"), expected_postings(&all));
             });
         }
     }
 
     #[test]
-    fn pages_of_the_same_series_are_taken_as_they_stand() {
+    fn tag_pages_are_copied_when_series_are_identical() {
         let keys: BTreeSet<Vec<u8>> = (0..40_000).map(|at| key((0, at, (at % 5) as u8))).collect();
         block_on(async {
             let disk = disk().await;
@@ -179,23 +179,23 @@ mod tests {
             let copy = write(&disk, "data/2.tsm", &keys, Some((&reader, &keys))).await.expect("written");
             copy.verify().await.expect("valid file");
             let copied = copy.schema().await.expect("reads");
-            let facts = |schema: &Schema| -> Vec<(Vec<u8>, u32, u32)> {
+            let page_summaries = |schema: &Schema| -> Vec<(Vec<u8>, u32, u32)> {
                 schema.tag_pages.iter().map(|page| (page.first_key.clone(), page.length, page.crc)).collect()
             };
-            assert!(facts(&schema) == facts(&copied));
-            assert_eq!(postings_of(&copy).await.expect("reads"), postings_wanted(&keys));
+            assert!(page_summaries(&schema) == page_summaries(&copied));
+            assert_eq!(postings_of(&copy).await.expect("reads"), expected_postings(&keys));
         });
     }
 
     #[test]
-    fn a_damaged_page_is_named_and_not_copied() {
+    fn corrupt_tag_page_is_reported_and_not_copied() {
         let keys: BTreeSet<Vec<u8>> = (0..100).map(|at| key((0, at, 1))).collect();
         let more: BTreeSet<Vec<u8>> = keys.iter().cloned().chain([key((2, 1, 1))]).collect();
         block_on(async {
             let disk = disk().await;
             let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("written");
             let page = reader.schema().await.expect("reads").tag_pages[0].offset;
-            disk.flip("data/1.tsm", page as usize + 9, 4);
+            disk.flip_bits("data/1.tsm", page as usize + 9, 4);
             for all in [&keys, &more] {
                 match write(&disk, "data/2.tsm", all, Some((&reader, &keys))).await.err() {
                     Some(Error::Corrupted { file, offset, .. }) => {

@@ -40,7 +40,7 @@ pub struct TagKey<'a> {
 }
 
 impl<'a> TagKey<'a> {
-    pub fn take_apart(key: &'a [u8]) -> Result<Self, DecodeError> {
+    pub fn parse(key: &'a [u8]) -> Result<Self, DecodeError> {
         let (prefix, value) =
             key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page: key is too short"))?;
         let [a, b, c, d, tag_key @ ..] = *prefix;
@@ -57,23 +57,23 @@ impl<'a> TagKey<'a> {
 #[derive(Default)]
 pub struct TagBuilder {
     /// Indexed by measurement and then by tag key plus 1. Index 0 lists all series of the measurement.
-    columns: Vec<Vec<Values>>,
+    columns: Vec<Vec<ValuePostings>>,
     hasher: hashbrown::DefaultHashBuilder,
     /// Total memory usage of `columns`.
     bytes: usize,
 }
 
 /// The values of one tag key and their posting lists.
-enum Values {
-    Ascending(Ascending),
-    Hashed(Hashed),
+enum ValuePostings {
+    Ascending(SortedPostings),
+    Hashed(HashedPostings),
 }
 
-impl Values {
+impl ValuePostings {
     #[inline]
     fn memory_bytes(&self) -> usize {
         match self {
-            Self::Ascending(ascending) => ascending.entries.capacity() + ascending.before.capacity(),
+            Self::Ascending(ascending) => ascending.entries.capacity() + ascending.previous.capacity(),
             Self::Hashed(hashed) => {
                 hashed.postings.capacity() * size_of::<(ValueSpan, Posting)>()
                     + hashed.table.capacity() * 5
@@ -85,11 +85,11 @@ impl Values {
 }
 
 #[derive(Default)]
-struct Ascending {
+struct SortedPostings {
     /// All values except the current one, each encoded as prefix-compressed key · varint length · positions.
     entries: Vec<u8>,
     /// The last value in `entries`.
-    before: Vec<u8>,
+    previous: Vec<u8>,
     last: Vec<u8>,
     posting: Option<Posting>,
     positions: Vec<u32>,
@@ -97,7 +97,7 @@ struct Ascending {
 }
 
 #[derive(Default)]
-struct Hashed {
+struct HashedPostings {
     /// Holds indexes into `postings`.
     table: HashTable<u32>,
     postings: Vec<(ValueSpan, Posting)>,
@@ -154,7 +154,7 @@ impl Posting {
     }
 }
 
-impl Ascending {
+impl SortedPostings {
     /// Adds a series. Returns false, without adding it, if its value is less than the previous one.
     #[inline]
     fn add(&mut self, value: &[u8], position: u32) -> bool {
@@ -173,17 +173,17 @@ impl Ascending {
 
     fn end_value(&mut self) {
         let Some(posting) = self.posting.take() else { return };
-        put_key(&mut self.entries, &self.before, &self.last);
-        std::mem::swap(&mut self.before, &mut self.last);
+        put_key(&mut self.entries, &self.previous, &self.last);
+        std::mem::swap(&mut self.previous, &mut self.last);
         self.encoded.clear();
         posting.encode(&mut self.positions, &mut self.encoded);
         put_varint(&mut self.entries, self.encoded.len() as u64);
         self.entries.extend_from_slice(&self.encoded);
     }
 
-    fn into_hashed(mut self, hasher: &hashbrown::DefaultHashBuilder) -> Hashed {
+    fn into_hashed(mut self, hasher: &hashbrown::DefaultHashBuilder) -> HashedPostings {
         self.end_value();
-        let mut hashed = Hashed::default();
+        let mut hashed = HashedPostings::default();
         let mut positions = Vec::new();
         visit_page(&self.entries, |value, mut encoded| {
             positions.clear();
@@ -198,7 +198,7 @@ impl Ascending {
     }
 }
 
-impl Hashed {
+impl HashedPostings {
     fn value(&self, span: ValueSpan) -> &[u8] {
         &self.values[span.at..span.at + span.length as usize]
     }
@@ -239,17 +239,17 @@ impl TagBuilder {
         }
         let columns = &mut self.columns[measurement as usize];
         if columns.len() <= column {
-            columns.resize_with(column + 1, || Values::Ascending(Ascending::default()));
+            columns.resize_with(column + 1, || ValuePostings::Ascending(SortedPostings::default()));
         }
         let values = &mut columns[column];
         self.bytes -= values.memory_bytes();
         match values {
-            Values::Hashed(hashed) => hashed.add(value, position, &self.hasher),
-            Values::Ascending(ascending) => {
+            ValuePostings::Hashed(hashed) => hashed.add(value, position, &self.hasher),
+            ValuePostings::Ascending(ascending) => {
                 if !ascending.add(value, position) {
                     let mut hashed = std::mem::take(ascending).into_hashed(&self.hasher);
                     hashed.add(value, position, &self.hasher);
-                    *values = Values::Hashed(hashed);
+                    *values = ValuePostings::Hashed(hashed);
                 }
             }
         }
@@ -270,13 +270,13 @@ impl TagBuilder {
             if !more {
                 return None;
             }
-            let (mut page, mut before) = (Vec::new(), Vec::new());
+            let (mut page, mut previous) = (Vec::new(), Vec::new());
             let first_key = entries.key.clone();
             while more && page.len() < PAGE_BYTES {
-                put_key(&mut page, &before, &entries.key);
+                put_key(&mut page, &previous, &entries.key);
                 put_varint(&mut page, entries.encoded.len() as u64);
                 page.extend_from_slice(&entries.encoded);
-                std::mem::swap(&mut before, &mut entries.key);
+                std::mem::swap(&mut previous, &mut entries.key);
                 more = entries.next();
             }
             let length = page.len() as u32;
@@ -289,7 +289,7 @@ impl TagBuilder {
 #[derive(Default)]
 struct Entries {
     columns: Columns,
-    current: Option<Reading>,
+    current: Option<ValueCursor>,
     prefix: [u8; KEY_PREFIX_BYTES],
     /// The current key and its encoded posting list.
     key: Vec<u8>,
@@ -300,11 +300,11 @@ struct Entries {
 /// The builder's remaining tag keys, in order.
 #[derive(Default)]
 struct Columns {
-    rest: std::vec::IntoIter<(u32, Option<u16>, Values)>,
+    rest: std::vec::IntoIter<(u32, Option<u16>, ValuePostings)>,
 }
 
 impl Columns {
-    fn new(columns: Vec<Vec<Values>>) -> Self {
+    fn new(columns: Vec<Vec<ValuePostings>>) -> Self {
         let all: Vec<_> = columns
             .into_iter()
             .enumerate()
@@ -319,24 +319,24 @@ impl Columns {
 }
 
 /// A cursor over the remaining values of one tag key.
-enum Reading {
+enum ValueCursor {
     Ascending {
         entries: Vec<u8>,
         at: usize,
         value: Vec<u8>,
     },
     /// The indexes are sorted by descending value, so that `pop` returns the next one.
-    Hashed(Hashed, Vec<u32>),
+    Hashed(HashedPostings, Vec<u32>),
 }
 
-impl Reading {
-    fn new(values: Values) -> Self {
+impl ValueCursor {
+    fn new(values: ValuePostings) -> Self {
         match values {
-            Values::Ascending(mut ascending) => {
+            ValuePostings::Ascending(mut ascending) => {
                 ascending.end_value();
                 Self::Ascending { entries: ascending.entries, at: 0, value: Vec::new() }
             }
-            Values::Hashed(hashed) => {
+            ValuePostings::Hashed(hashed) => {
                 let mut order: Vec<u32> = (0..hashed.postings.len() as u32).collect();
                 let value = |at: &u32| hashed.value(hashed.postings[*at as usize].0);
                 // The stable sort is faster here, because it exploits the sorted runs that ordered series
@@ -356,14 +356,14 @@ impl Entries {
             let Some(current) = &mut self.current else {
                 let Some((measurement, tag_key, values)) = self.columns.rest.next() else { return false };
                 self.prefix = key_prefix(measurement, tag_key);
-                self.current = Some(Reading::new(values));
+                self.current = Some(ValueCursor::new(values));
                 continue;
             };
             self.key.clear();
             self.key.extend_from_slice(&self.prefix);
             self.encoded.clear();
             match current {
-                Reading::Ascending { entries, at, value } if *at < entries.len() => {
+                ValueCursor::Ascending { entries, at, value } if *at < entries.len() => {
                     let mut rest = &entries[*at..];
                     let encoded =
                         take_entry(&mut rest, value).expect("BUG: tag builder cannot decode its own entries");
@@ -372,7 +372,7 @@ impl Entries {
                     *at = entries.len() - rest.len();
                     return true;
                 }
-                Reading::Hashed(hashed, order) if !order.is_empty() => {
+                ValueCursor::Hashed(hashed, order) if !order.is_empty() => {
                     if let Some(at) = order.pop() {
                         let (span, posting) = &hashed.postings[at as usize];
                         self.key.extend_from_slice(hashed.value(*span));
@@ -394,10 +394,10 @@ mod tests {
 
     use super::*;
 
-    type Want = BTreeMap<Vec<u8>, Vec<u32>>;
+    type PostingMap = BTreeMap<Vec<u8>, Vec<u32>>;
 
-    fn pages_of(builder: TagBuilder) -> Want {
-        let mut found = Want::new();
+    fn read_postings(builder: TagBuilder) -> PostingMap {
+        let mut found = PostingMap::new();
         let mut last = Vec::new();
         for (page, entry) in builder.into_pages() {
             let mut is_first = true;
@@ -426,11 +426,11 @@ mod tests {
             ),
         ) {
             let mut builder = TagBuilder::default();
-            let mut want = Want::new();
+            let mut expected = PostingMap::new();
             for (position, (measurement, values, is_ascending)) in series.iter().enumerate() {
                 let position = position as u32;
                 builder.add(*measurement, None, b"", position);
-                want.entry(key_prefix(*measurement, None).to_vec()).or_default().push(position);
+                expected.entry(key_prefix(*measurement, None).to_vec()).or_default().push(position);
                 for (tag_key, value) in values.iter().enumerate() {
                     let value = match *is_ascending && tag_key == 0 {
                         true => format!("{position:05}"),
@@ -439,20 +439,20 @@ mod tests {
                     builder.add(*measurement, Some(tag_key as u16), value.as_bytes(), position);
                     let mut key = key_prefix(*measurement, Some(tag_key as u16)).to_vec();
                     key.extend_from_slice(value.as_bytes());
-                    want.entry(key).or_default().push(position);
+                    expected.entry(key).or_default().push(position);
                 }
             }
-            prop_assert_eq!(pages_of(builder), want);
+            prop_assert_eq!(read_postings(builder), expected);
         }
     }
 
     #[test]
-    fn ascending_values_of_one_series_each_take_few_bytes() {
+    fn ascending_unique_values_use_little_memory() {
         let mut builder = TagBuilder::default();
         for position in 0..100_000u32 {
             builder.add(0, Some(0), format!("host_{position:07}").as_bytes(), position);
         }
         assert!(builder.memory_bytes() < 4_000_000, "{} bytes", builder.memory_bytes());
-        assert_eq!(pages_of(builder).len(), 100_000);
+        assert_eq!(read_postings(builder).len(), 100_000);
     }
 }

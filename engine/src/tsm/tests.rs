@@ -73,7 +73,7 @@ async fn read_all(reader: &TsmReader<SimDisk>) -> crate::Result<Model> {
         let fields: &mut BTreeMap<_, _> = model.entry(series.key.clone()).or_default();
         let mut rest = series.blocks.as_slice();
         while !rest.is_empty() {
-            let run = reader.read_blocks(rest, Wanted::All).await?;
+            let run = reader.read_blocks(rest, ColumnSelection::All).await?;
             for (rows, block) in run.iter().zip(rest) {
                 assert_eq!(rows.times.len(), block.rows as usize);
                 assert_eq!(
@@ -130,7 +130,7 @@ fn devops(hosts: usize, rows: usize) -> Model {
 }
 
 #[test]
-fn a_file_of_many_series_is_read_as_written() {
+fn file_with_many_series_round_trips() {
     block_on(async {
         let disk = disk();
         let model = devops(300, 100);
@@ -177,50 +177,50 @@ async fn long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
 }
 
 #[test]
-fn blocks_that_go_on_in_other_pages_are_listed_later_all_or_the_newest() {
+fn lazy_block_list_spans_index_pages() {
     block_on(async {
         let (_, reader) = long_series(&disk()).await;
         let spans = |blocks: &[BlockEntry]| -> Vec<_> {
             blocks.iter().map(|block| (block.min_time, block.max_time, block.data_at)).collect()
         };
-        let (mut listed, mut walked) = (reader.cursor(b""), reader.cursor(b""));
+        let (mut eager_cursor, mut lazy_cursor) = (reader.cursor(b""), reader.cursor(b""));
         let mut found = SeriesEntry::default();
-        while let Some(unlisted) = walked.next_unlisted(&mut found).await.expect("reads") {
-            let series = listed.next().await.expect("reads").expect("series exists");
+        while let Some(lazy) = lazy_cursor.next_lazy(&mut found).await.expect("reads") {
+            let series = eager_cursor.next().await.expect("reads").expect("series exists");
             assert_eq!((&found.key, found.position), (&series.key, series.position));
             let all = spans(&series.blocks);
-            assert_eq!(spans(&reader.list(&unlisted, TimeRange::ALL).await.expect("reads")), all);
+            assert_eq!(spans(&reader.list_blocks(&lazy, TimeRange::ALL).await.expect("reads")), all);
             let ends = [3_000, 1_000_000, 2_000_000, i64::MAX / SECOND];
             for (rows, end) in
                 [1, 2_000, 400_000, 3_000_000].into_iter().flat_map(|rows| ends.map(|end| (rows, end)))
             {
                 let time = TimeRange::new(1_000 * SECOND, end * SECOND);
-                let newest = reader.list_newest(&unlisted, time, rows).await.expect("reads");
+                let newest = reader.list_newest_blocks(&lazy, time, rows).await.expect("reads");
                 let within: Vec<_> =
                     series.blocks.iter().filter(|block| block.overlaps(&time)).cloned().collect();
                 let mut chosen = newest.blocks.clone();
                 chosen.retain(|block| block.overlaps(&time));
-                let (left, last) = within.split_at(within.len() - chosen.len());
+                let (omitted, last) = within.split_at(within.len() - chosen.len());
                 assert_eq!(spans(&chosen), spans(last));
-                let has =
+                let row_count =
                     |blocks: &[BlockEntry]| blocks.iter().map(|block| block.rows as usize).sum::<usize>();
-                assert!(left.is_empty() || has(last) >= rows);
+                assert!(omitted.is_empty() || row_count(last) >= rows);
                 let covers = |block: &BlockEntry| {
                     newest
                         .older
                         .is_some_and(|older| older.start <= block.min_time && block.max_time < older.end)
                 };
-                assert!(left.iter().all(covers), "`older` must cover all omitted blocks");
+                assert!(omitted.iter().all(covers), "`older` must cover all omitted blocks");
             }
-            let newest = reader.list_newest(&unlisted, TimeRange::ALL, 1).await.expect("reads");
+            let newest = reader.list_newest_blocks(&lazy, TimeRange::ALL, 1).await.expect("reads");
             assert_eq!((newest.blocks.len(), newest.older.is_some()), (1, true));
         }
-        assert!(listed.next().await.expect("reads").is_none());
+        assert!(eager_cursor.next().await.expect("reads").is_none());
     });
 }
 
 #[test]
-fn a_series_longer_than_a_page_goes_on_in_the_next() {
+fn long_series_continues_across_index_pages() {
     block_on(async {
         let (meta, reader) = long_series(&disk()).await;
         assert!(meta.index_pages > 2 && meta.series == 3);
@@ -244,7 +244,7 @@ fn a_series_longer_than_a_page_goes_on_in_the_next() {
 }
 
 #[test]
-fn tags_lead_to_their_series() {
+fn tag_index_returns_matching_series() {
     block_on(async {
         let disk = disk();
         let mut model = devops(2000, 1);
@@ -263,7 +263,7 @@ fn tags_lead_to_their_series() {
         assert_eq!(fields, [(b"idle".as_slice(), FieldType::Integer), (b"user", FieldType::Integer)]);
 
         let keys: Vec<_> = model.keys().collect();
-        let want = |measurement: &[u8], tag: &[u8], value: &[u8]| -> Vec<u32> {
+        let expected = |measurement: &[u8], tag: &[u8], value: &[u8]| -> Vec<u32> {
             (0u32..)
                 .zip(&keys)
                 .filter(|(_, key)| *series_key::measurement(key) == *measurement)
@@ -281,19 +281,19 @@ fn tags_lead_to_their_series() {
             (b"disk", b"region", b"eu-2"),
         ] {
             let found = reader.tag_positions(measurement, tag, value).await.expect("reads");
-            assert_eq!(found, want(measurement, tag, value));
+            assert_eq!(found, expected(measurement, tag, value));
         }
         assert_eq!(reader.measurement_positions(b"cpu").await.expect("reads").len(), 2000);
         assert_eq!(reader.measurement_positions(b"lonely").await.expect("reads"), [2000]);
         for (measurement, tag) in [(b"cpu", &b"region"[..]), (b"cpu", b"hostname"), (b"mem", b"nothing")] {
-            let (mut found, mut before) = (Vec::new(), 0);
+            let (mut found, mut series_count) = (Vec::new(), 0);
             let mut values = reader.tag_values(measurement, tag).await.expect("reads");
             while let Some(value) = values.next().await.expect("reads") {
                 let value = value.to_vec();
                 let mut positions = Vec::new();
                 values.positions(&mut positions).expect("reads");
-                assert_eq!(positions, want(measurement, tag, &value));
-                before += positions.len();
+                assert_eq!(positions, expected(measurement, tag, &value));
+                series_count += positions.len();
                 found.push(value);
             }
             assert!(values.next().await.expect("reads").is_none(), "an exhausted cursor must stay exhausted");
@@ -303,14 +303,14 @@ fn tags_lead_to_their_series() {
                 b"hostname" => (2000, 2000),
                 _ => (0, 0),
             };
-            assert_eq!((found.len(), before), (count, with_tag));
+            assert_eq!((found.len(), series_count), (count, with_tag));
         }
         reader.verify().await.expect("valid file");
     });
 }
 
 #[test]
-fn statistics_are_those_of_the_values() {
+fn block_statistics_match_the_values() {
     block_on(async {
         let disk = disk();
         let mut model = devops(1, 5);
@@ -329,14 +329,14 @@ fn statistics_are_those_of_the_values() {
                         _ => unreachable!(),
                     })
                     .collect();
-                let want = Extent {
+                let expected = Aggregates {
                     min: *values.iter().min().expect("some"),
                     max: *values.iter().max().expect("some"),
                     sum: values.iter().sum(),
                     first: values[0],
                     last: values[values.len() - 1],
                 };
-                assert_eq!(summary.statistics, Some(Statistics::Integer(want)));
+                assert_eq!(summary.statistics, Some(Statistics::Integer(expected)));
                 assert_eq!(summary.count, values.len() as u64);
             }
         }
@@ -344,7 +344,7 @@ fn statistics_are_those_of_the_values() {
 }
 
 #[test]
-fn only_the_wanted_columns_are_read() {
+fn only_selected_columns_are_read() {
     block_on(async {
         let disk = disk();
         let model = devops(1, 1000);
@@ -353,19 +353,25 @@ fn only_the_wanted_columns_are_read() {
         let schema = reader.schema().await.expect("reads");
         let user = schema.fields_of(b"cpu")[1].0;
         let series = reader.cursor(b"").next().await.expect("reads").expect("one");
-        let rows = reader.read_block(&series.blocks[0], Wanted::Fields(&[user])).await.expect("reads");
+        let rows =
+            reader.read_block(&series.blocks[0], ColumnSelection::Fields(&[user])).await.expect("reads");
         assert_eq!((rows.times.len(), rows.columns.len(), rows.columns[0].0), (1000, 1, user));
         let reads = disk.reads();
-        assert_eq!(reader.read_block(&series.blocks[0], Wanted::Fields(&[user])).await.expect("reads"), rows);
+        assert_eq!(
+            reader.read_block(&series.blocks[0], ColumnSelection::Fields(&[user])).await.expect("reads"),
+            rows
+        );
         assert_eq!(disk.reads(), reads, "the second read must hit the cache");
-        let nothing =
-            reader.read_block(&series.blocks[0], Wanted::Fields(&[FieldId(99)])).await.expect("reads");
+        let nothing = reader
+            .read_block(&series.blocks[0], ColumnSelection::Fields(&[FieldId(99)]))
+            .await
+            .expect("reads");
         assert_eq!(nothing, BlockRows::default());
     });
 }
 
 #[test]
-fn blocks_that_will_be_wanted_too_come_along() {
+fn following_blocks_are_prefetched() {
     block_on(async {
         let disk = disk();
         write_to(&disk, PATH, &devops(1, 4000), Temperature::Hot).await;
@@ -375,50 +381,57 @@ fn blocks_that_will_be_wanted_too_come_along() {
         assert_eq!(series.blocks.len(), 4);
         for at in 0..series.blocks.len() {
             let reads = disk.reads();
-            let along =
-                reader.read_first(&series.blocks[at..], Wanted::Fields(&[user])).await.expect("reads");
+            let prefetched = reader
+                .read_with_prefetch(&series.blocks[at..], ColumnSelection::Fields(&[user]))
+                .await
+                .expect("reads");
             assert_eq!(disk.reads() - reads, u64::from(at == 0), "block {at}");
-            let alone = open(&disk, PATH).await.read_block(&series.blocks[at], Wanted::Fields(&[user])).await;
-            assert_eq!(along, alone.expect("reads"));
+            let direct = open(&disk, PATH)
+                .await
+                .read_block(&series.blocks[at], ColumnSelection::Fields(&[user]))
+                .await;
+            assert_eq!(prefetched, direct.expect("reads"));
         }
     });
 }
 
 #[test]
-fn what_was_written_through_the_cache_is_read_without_the_disk() {
+fn newly_written_blocks_are_read_from_the_cache() {
     block_on(async {
         let disk = disk();
         let cache = BlockCache::new(64 << 20);
         let model = devops(3, 2000);
-        let writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").keep_in(&cache);
+        let writer =
+            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
         write_with(writer, &model).await;
         let reader = TsmReader::open(&disk, PATH, cache.clone()).await.expect("opens");
         reader.schema().await.expect("reads");
         let mut cursor = reader.cursor(b"");
         let mut rows = 0;
         let reads = disk.reads();
-        let mut others = 0;
+        let mut uncached_reads = 0;
         while let Some(series) = cursor.next().await.expect("reads") {
             for block in &series.blocks {
                 let mut wanted: Vec<FieldId> = block.shape().columns().map(|column| column.field).collect();
                 wanted.sort_unstable();
-                let read = reader.read_block(block, Wanted::Fields(&wanted)).await.expect("reads");
+                let read = reader.read_block(block, ColumnSelection::Fields(&wanted)).await.expect("reads");
                 let before = disk.reads();
-                let other = open(&disk, PATH).await.read_block(block, Wanted::Fields(&wanted)).await;
+                let other = open(&disk, PATH).await.read_block(block, ColumnSelection::Fields(&wanted)).await;
                 assert_eq!(read, other.expect("reads"));
-                others += disk.reads() - before;
+                uncached_reads += disk.reads() - before;
                 rows += read.times.len();
             }
         }
-        assert_eq!((rows, disk.reads() - reads), (6000, others));
+        assert_eq!((rows, disk.reads() - reads), (6000, uncached_reads));
         drop(cursor);
         drop(reader);
         assert_eq!(cache.bytes(), 0, "closing the file must evict its entries");
 
-        let writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").keep_in(&cache);
+        let writer =
+            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
         drop(writer);
         let mut writer =
-            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").keep_in(&cache);
+            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
         writer.begin_series(b"cpu").expect("in order");
         let field = writer.field(b"v", FieldType::Integer);
         let column =
@@ -432,7 +445,7 @@ fn what_was_written_through_the_cache_is_read_without_the_disk() {
 }
 
 #[test]
-fn damage_of_one_column_leaves_the_others_readable() {
+fn corrupt_column_leaves_other_columns_readable() {
     block_on(async {
         let disk = disk();
         write_to(&disk, PATH, &devops(1, 1000), Temperature::Hot).await;
@@ -442,19 +455,19 @@ fn damage_of_one_column_leaves_the_others_readable() {
         let series = reader.cursor(b"").next().await.expect("reads").expect("one");
         let block = &series.blocks[0];
         let (groups, _) = reader.chunks(block).expect("reads");
-        let damaged = &groups[0].columns[1];
-        disk.flip(PATH, block.data_at as usize + damaged.chunk.at, 4);
+        let corrupt = &groups[0].columns[1];
+        disk.flip_bits(PATH, block.data_at as usize + corrupt.chunk.at, 4);
         for field in fields {
             for _ in 0..2 {
-                let read = reader.read_block(block, Wanted::Fields(&[field])).await;
-                assert_eq!(read.is_err(), field == damaged.shape.field, "{field:?}");
+                let read = reader.read_block(block, ColumnSelection::Fields(&[field])).await;
+                assert_eq!(read.is_err(), field == corrupt.shape.field, "{field:?}");
             }
         }
     });
 }
 
 #[test]
-fn blocks_are_copied_between_files_with_other_fields() {
+fn copied_blocks_have_their_field_ids_remapped() {
     block_on(async {
         let disk = disk();
         let model = devops(40, 1500);
@@ -482,7 +495,7 @@ fn blocks_are_copied_between_files_with_other_fields() {
 }
 
 #[test]
-fn order_is_checked_before_anything_is_written() {
+fn out_of_order_writes_are_rejected() {
     block_on(async {
         let disk = disk();
         let mut writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created");
@@ -504,7 +517,7 @@ fn order_is_checked_before_anything_is_written() {
 
 /// After a power loss before `finish` returns, the final path holds either a complete file or no file.
 #[test]
-fn a_power_cut_while_writing_leaves_nothing_half() {
+fn power_loss_never_leaves_a_partial_file() {
     let model = devops(50, 200);
     let changes = {
         let disk = disk();
@@ -514,7 +527,7 @@ fn a_power_cut_while_writing_leaves_nothing_half() {
     };
     for change in 0..changes {
         let disk = disk();
-        disk.stop_at_change(change, crate::disk::sim::Stopped::Fails);
+        disk.stop_at_change(change, crate::disk::sim::StopMode::Fails);
         block_on(async {
             let Ok(mut writer) = TsmWriter::create(&disk, PATH, Temperature::Hot).await else { return };
             for (key, fields) in &model {
@@ -573,7 +586,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_rows_come_back(series in proptest::collection::vec(fields(), 1..8), is_cold: bool) {
+    fn arbitrary_rows_round_trip(series in proptest::collection::vec(fields(), 1..8), is_cold: bool) {
         let model: Model = (0u32..)
             .zip(series)
             .map(|(at, fields)| (format!("m{},t={at}", at % 2).into_bytes(), fields))
@@ -594,7 +607,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_no_file_of_ours_is_named() {
+fn invalid_file_is_reported_as_corrupt() {
     block_on(async {
         let disk = disk();
         for bytes in [vec![], vec![0; 10], vec![7; 5000]] {

@@ -12,12 +12,12 @@ use hashbrown::HashMap;
 use super::block::{
     BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks,
 };
-use super::block_cache::{BlockBytes, BlockCache, Cached};
+use super::block_cache::{BlockBytes, BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
 use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page, shared_prefix};
 use super::reader::TsmReader;
 use super::schema::{FieldEntry, Schema, TagPageEntry};
-use super::tag_reuse::Followed;
+use super::tag_reuse::ReusableTagPages;
 use super::tags::TagBuilder;
 use super::{FieldId, TEMPORARY_SUFFIX};
 use crate::checksum;
@@ -26,7 +26,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_f
 use crate::error::{Error, Result};
 use crate::limits::rows_max;
 use crate::model::{Column, ColumnData, FieldType, Version, series_key};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
 /// budget.
@@ -65,39 +65,39 @@ pub struct TsmWriter<D: Disk> {
     has_blocks: bool,
     last_time: i64,
     meta: FileMeta,
-    kept: Option<Kept>,
+    write_through: Option<WriteThrough>,
     /// Set as long as every series written so far has the same position in the source file.
-    followed: Option<Followed<D>>,
+    tag_source: Option<ReusableTagPages<D>>,
     /// The current series' position in the tag source, if it occurs there.
-    position_followed: Option<u32>,
-    pace: Pace,
+    source_position: Option<u32>,
+    pace: YieldBudget,
 }
 
 /// Approximate cost in nanoseconds of encoding one value.
-const ENCODED_NS: u64 = 12;
+const ENCODE_COST_NS: u64 = 12;
 
 /// Adds blocks and index pages to the block cache as they are written.
-struct Kept {
+struct WriteThrough {
     cache: Rc<BlockCache>,
     file: u64,
     path: String,
     is_finished: bool,
 }
 
-impl Kept {
-    fn page(&self, bytes: &[u8], offset: u64) {
+impl WriteThrough {
+    fn cache_page(&self, bytes: &[u8], offset: u64) {
         self.cache.put_written(self.file, offset, || {
             let page = IndexPage::new(bytes.to_vec(), offset).ok()?;
             // A page with only inline blocks holds bulk data of many short series, so it is not cached.
-            page.has_data().then(|| Cached::Page(Rc::new(page)))
+            page.has_external_data().then(|| CacheEntry::Page(Rc::new(page)))
         });
     }
 }
 
-impl Drop for Kept {
+impl Drop for WriteThrough {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.cache.forget_written(&self.path);
+            self.cache.evict_written(&self.path);
         }
     }
 }
@@ -108,10 +108,10 @@ impl<D: Disk> TsmWriter<D> {
         let temporary = temporary_path(path);
         // A leftover file with the same name could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
-        let is_left = removed.is_err();
+        let removal_failed = removed.is_err();
         ignore_failed_removal(removed)?;
         let file = disk.open(&temporary, OpenMode::Write).await?;
-        if is_left {
+        if removal_failed {
             file.truncate(0).await?;
         }
         let mut buffer = AlignedBuffer::new();
@@ -138,16 +138,16 @@ impl<D: Disk> TsmWriter<D> {
             measurement_length: 0,
             has_blocks: false,
             last_time: 0,
-            pace: Pace::new(),
+            pace: YieldBudget::new(),
             meta: FileMeta {
                 min_time: i64::MAX,
                 max_time: i64::MIN,
                 is_cold: temperature == Temperature::Cold,
                 ..FileMeta::default()
             },
-            kept: None,
-            followed: None,
-            position_followed: None,
+            write_through: None,
+            tag_source: None,
+            source_position: None,
         };
         writer.page.start(writer.offset(), 0, false);
         Ok(writer)
@@ -155,9 +155,10 @@ impl<D: Disk> TsmWriter<D> {
 
     /// Adds the written data to `cache` for the first reader of the finished file. Must be called before
     /// anything is written.
-    pub fn keep_in(mut self, cache: &Rc<BlockCache>) -> Self {
+    pub fn with_cache(mut self, cache: &Rc<BlockCache>) -> Self {
         let file = cache.begin_file(&self.path);
-        self.kept = Some(Kept { cache: cache.clone(), file, path: self.path.clone(), is_finished: false });
+        self.write_through =
+            Some(WriteThrough { cache: cache.clone(), file, path: self.path.clone(), is_finished: false });
         self
     }
 
@@ -166,10 +167,10 @@ impl<D: Disk> TsmWriter<D> {
     ///
     /// The caller must then write every series of that file, passing its position to
     /// [`Self::begin_series_at`].
-    pub async fn follow(mut self, reader: &TsmReader<D>) -> Result<Self> {
-        let followed = Followed::new(reader).await?;
-        self.schema = Schema::with_measurements_of(&followed.schema);
-        self.followed = Some(followed);
+    pub async fn reuse_tags_from(mut self, reader: &TsmReader<D>) -> Result<Self> {
+        let tag_source = ReusableTagPages::new(reader).await?;
+        self.schema = Schema::with_measurements_of(&tag_source.schema);
+        self.tag_source = Some(tag_source);
         Ok(self)
     }
 
@@ -177,7 +178,7 @@ impl<D: Disk> TsmWriter<D> {
     /// occurs there.
     pub fn begin_series_at(&mut self, key: &[u8], position: Option<u32>) -> Result<()> {
         self.begin_series(key)?;
-        self.position_followed = position;
+        self.source_position = position;
         Ok(())
     }
 
@@ -195,11 +196,11 @@ impl<D: Disk> TsmWriter<D> {
         // Adjacent series usually share a measurement. If its name ends in a backslash, a following comma may
         // be escaped, so the key must be parsed.
         let length = self.measurement_length;
-        let is_known = length > 0
+        let is_same_measurement = length > 0
             && shared >= length
             && key[length - 1] != b'\\'
             && matches!(key.get(length), None | Some(b','));
-        if !is_known {
+        if !is_same_measurement {
             self.measurement = self.schema.add_measurement(&series_key::measurement(key));
             self.measurement_length = series_key::measurement_escaped(key).len();
         }
@@ -207,7 +208,7 @@ impl<D: Disk> TsmWriter<D> {
         self.key.extend_from_slice(&key[shared..]);
         self.has_blocks = false;
         self.field_guess = None;
-        self.position_followed = None;
+        self.source_position = None;
         Ok(())
     }
 
@@ -266,7 +267,7 @@ impl<D: Disk> TsmWriter<D> {
                 let written = self.add_block(&mut encoder, extent, values).await;
                 self.encoder = encoder;
                 written?;
-                self.pace.spent(ENCODED_NS * values).await;
+                self.pace.consume(ENCODE_COST_NS * values).await;
             }
             from = to;
         }
@@ -336,9 +337,9 @@ impl<D: Disk> TsmWriter<D> {
         }
         self.page.add_block(&encoder.shape, extent, &self.chunk_table, offset, &encoder.data);
         if !extent.is_inline {
-            if let Some(kept) = &self.kept {
-                let block = || Some(Cached::Block(BlockBytes::written(&encoder.data)));
-                kept.cache.put_written(kept.file, offset, block);
+            if let Some(write_through) = &self.write_through {
+                let block = || Some(CacheEntry::Block(BlockBytes::verified(&encoder.data)));
+                write_through.cache.put_written(write_through.file, offset, block);
             }
             self.append(&encoder.data).await?;
         }
@@ -361,15 +362,15 @@ impl<D: Disk> TsmWriter<D> {
     async fn add_series(&mut self) -> Result<()> {
         let position = self.meta.series;
         self.meta.series += 1;
-        if let Some(followed) = self.followed.take_if(|_| self.position_followed != Some(position)) {
-            followed.note_tags(position, &mut self.tags, &self.pace).await?;
+        if let Some(tag_source) = self.tag_source.take_if(|_| self.source_position != Some(position)) {
+            tag_source.load_postings(position, &mut self.tags, &self.pace).await?;
         }
-        if self.followed.is_some() {
+        if self.tag_source.is_some() {
             return Ok(());
         }
         self.tags.add(self.measurement, None, b"", position);
         let keys = &mut self.schema.measurements[self.measurement as usize].tag_keys;
-        for (nth, (name, value)) in series_key::tags_behind(&self.key, self.measurement_length).enumerate() {
+        for (nth, (name, value)) in series_key::tags_after(&self.key, self.measurement_length).enumerate() {
             // Series of a measurement usually have the same tag keys.
             let at = match keys.get(nth) {
                 Some(key) if key[..] == name[..] => nth,
@@ -387,20 +388,20 @@ impl<D: Disk> TsmWriter<D> {
     /// from the collected postings otherwise.
     async fn write_tags(&mut self) -> Result<()> {
         let series = self.meta.series;
-        if let Some(followed) = self.followed.take_if(|followed| followed.series() != series) {
-            followed.note_tags(series, &mut self.tags, &self.pace).await?;
+        if let Some(tag_source) = self.tag_source.take_if(|tag_source| tag_source.series_count() != series) {
+            tag_source.load_postings(series, &mut self.tags, &self.pace).await?;
         }
-        let Some(followed) = self.followed.take() else {
+        let Some(tag_source) = self.tag_source.take() else {
             for (bytes, entry) in std::mem::take(&mut self.tags).into_pages() {
-                let crc = checksum::of(&bytes);
+                let crc = checksum::compute(&bytes);
                 self.write_tag_page(&bytes, TagPageEntry { crc, ..entry }).await?;
             }
             return Ok(());
         };
-        let mut entries = followed.schema.tag_pages.iter();
+        let mut entries = tag_source.schema.tag_pages.iter();
         while !entries.as_slice().is_empty() {
-            let at = followed.schema.tag_pages.len() - entries.len();
-            for (bytes, entry) in followed.pages(at).await?.iter().zip(&mut entries) {
+            let at = tag_source.schema.tag_pages.len() - entries.len();
+            for (bytes, entry) in tag_source.read_pages(at).await?.iter().zip(&mut entries) {
                 self.write_tag_page(bytes, entry.clone()).await?;
             }
         }
@@ -414,14 +415,14 @@ impl<D: Disk> TsmWriter<D> {
 
     async fn write_page(&mut self) -> Result<()> {
         let (bytes, mut entry) = self.page.finish();
-        if let Some(kept) = &self.kept {
-            kept.page(&bytes, self.offset());
+        if let Some(write_through) = &self.write_through {
+            write_through.cache_page(&bytes, self.offset());
         }
         let (bytes, raw_length) = compress_page(bytes);
         entry.offset = self.offset();
         entry.length = bytes.len() as u32;
         entry.raw_length = raw_length;
-        entry.crc = checksum::of(&bytes);
+        entry.crc = checksum::compute(&bytes);
         self.append(&bytes).await?;
         self.top_bytes += entry.memory_bytes();
         self.top.pages.push(entry);
@@ -470,10 +471,10 @@ impl<D: Disk> TsmWriter<D> {
         self.file.sync().await?;
         self.file.close().await?;
         self.disk.rename(&temporary_path(&self.path), &self.path).await?;
-        let folder = self.path.rsplit_once('/').map_or("", |(folder, _)| folder);
-        self.disk.sync_dir(folder).await?;
-        if let Some(kept) = &mut self.kept {
-            kept.is_finished = true;
+        let dir = self.path.rsplit_once('/').map_or("", |(dir, _)| dir);
+        self.disk.sync_dir(dir).await?;
+        if let Some(write_through) = &mut self.write_through {
+            write_through.is_finished = true;
         }
         Ok(Some(self.meta))
     }
@@ -505,7 +506,8 @@ impl<D: Disk> TsmWriter<D> {
     }
 
     async fn append_section(&mut self, bytes: &[u8]) -> Result<Section> {
-        let section = Section { offset: self.offset(), length: bytes.len() as u32, crc: checksum::of(bytes) };
+        let section =
+            Section { offset: self.offset(), length: bytes.len() as u32, crc: checksum::compute(bytes) };
         self.append(bytes).await?;
         Ok(section)
     }

@@ -63,11 +63,11 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the entry's size in a record.
-    fn bytes(&self) -> usize {
+    fn encoded_len(&self) -> usize {
         ENTRY_HEADER_BYTES + self.kind_and_body().1.len()
     }
 
-    fn put(&self, record: &mut Record) {
+    fn encode(&self, record: &mut Record) {
         let (kind, body) = self.kind_and_body();
         let length = u32::try_from(body.len()).expect("BUG: batches are far below 4 GiB");
         let mut header = [0; ENTRY_HEADER_BYTES];
@@ -80,7 +80,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes one entry and advances `bytes` past it. Returns `None` if the entry is invalid.
-    fn take(bytes: &mut &'a [u8]) -> Option<Self> {
+    fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let (header, rest) = bytes.split_first_chunk::<ENTRY_HEADER_BYTES>()?;
         let [kind, zeros @ .., l0, l1, l2, l3] = header.first_chunk::<8>()?;
         let length = u32::from_le_bytes([*l0, *l1, *l2, *l3]) as usize;
@@ -99,17 +99,17 @@ impl<'a> Entry<'a> {
 }
 
 /// Encodes `entries` as one record.
-pub fn record_of(entries: &[Entry<'_>]) -> Record {
-    let mut record = Record::with_room(entries.iter().map(Entry::bytes).sum());
-    entries.iter().for_each(|entry| entry.put(&mut record));
+pub fn encode_record(entries: &[Entry<'_>]) -> Record {
+    let mut record = Record::with_capacity(entries.iter().map(Entry::encoded_len).sum());
+    entries.iter().for_each(|entry| entry.encode(&mut record));
     record
 }
 
 /// Decodes a record's body. Returns `None` unless it consists entirely of valid entries.
-pub fn entries_of(mut body: &[u8]) -> Option<Vec<Entry<'_>>> {
+pub fn decode_entries(mut body: &[u8]) -> Option<Vec<Entry<'_>>> {
     let mut entries = Vec::new();
     while !body.is_empty() {
-        entries.push(Entry::take(&mut body)?);
+        entries.push(Entry::decode(&mut body)?);
     }
     Some(entries)
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_read_back_and_nothing_shorter_or_longer_does() {
+    fn entries_round_trip_and_partial_entries_are_rejected() {
         let (shard, group) = (ShardId(3), ShardGroupId(u64::MAX));
         let entries = [
             Entry::Write { shard, group, batch: b"batch" },
@@ -132,12 +132,12 @@ mod tests {
         let mut ends = vec![0];
         for entry in &entries {
             let before = record.body_len();
-            entry.put(&mut record);
+            entry.encode(&mut record);
             ends.push(record.body_len());
-            assert_eq!(record.body_len() - before, entry.bytes());
+            assert_eq!(record.body_len() - before, entry.encoded_len());
         }
         for length in 0..=record.body_len() {
-            let read = entries_of(&record.body()[..length]);
+            let read = decode_entries(&record.body()[..length]);
             match ends.iter().position(|end| *end == length) {
                 Some(count) => assert_eq!(read.as_deref(), Some(&entries[..count])),
                 None => assert_eq!(read, None, "{length} bytes"),
@@ -148,7 +148,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(0u8..5, 0..200)) {
-            let _ = entries_of(&bytes);
+            let _ = decode_entries(&bytes);
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::task::notify::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 
-pub use entry::{ENTRY_HEADER_BYTES, Entry, entries_of, record_of};
+pub use entry::{ENTRY_HEADER_BYTES, Entry, decode_entries, encode_record};
 pub use replay::{ReplayedGroup, WalReplay};
 
 /// The layout and size limit of a WAL.
@@ -66,15 +66,15 @@ pub struct Wal<D: Disk> {
     watermarks: RefCell<Watermarks>,
     rate: Cell<WriteRate>,
     /// See [`Wal::retain_from`].
-    held_from: Cell<u64>,
+    retained_from: Cell<u64>,
     /// Signaled when maintenance is needed, and on close.
-    upkeep_wanted: Signal,
+    maintenance_needed: Signal,
     is_closed: Cell<bool>,
     stats: Cell<WalStats>,
 }
 
 /// Returns the directory of a WAL.
-pub fn folder(wal_id: u64) -> String {
+pub fn dir(wal_id: u64) -> String {
     format!("wal/{wal_id}")
 }
 
@@ -89,8 +89,8 @@ impl<D: Disk> Wal<D> {
             options,
             watermarks: RefCell::new(watermarks),
             rate: Cell::default(),
-            held_from: Cell::new(u64::MAX),
-            upkeep_wanted: Signal::new(),
+            retained_from: Cell::new(u64::MAX),
+            maintenance_needed: Signal::new(),
             is_closed: Cell::new(false),
             stats: Cell::new(WalStats::default()),
         }
@@ -113,18 +113,18 @@ impl<D: Disk> Wal<D> {
     /// - [`Error::DiskFull`]: retry when space is available. No restart is needed.
     /// - [`Error::ReadOnly`]: a write or sync failed. A restart is required.
     pub async fn append(&self, entries: &[Entry<'_>]) -> Result<u64> {
-        let record = record_of(entries);
+        let record = encode_record(entries);
         let bytes = record.body_len() as u64;
         // Deletes are exempt from the size limit, because they eventually free space.
         let has_writes = entries.iter().any(|entry| matches!(entry, Entry::Write { .. }));
-        if has_writes && !self.has_room(bytes) {
+        if has_writes && !self.has_capacity(bytes) {
             return Err(Error::Full { what: "the WAL".into() });
         }
         let appended = self.journal.append_record(record).await?;
         {
             let mut watermarks = self.watermarks.borrow_mut();
             for entry in entries {
-                watermarks.note(entry.shard(), appended.segment.epoch, appended.sequence);
+                watermarks.record(entry.shard(), appended.segment.epoch, appended.sequence);
             }
         }
         let mut stats = self.stats.get();
@@ -132,43 +132,43 @@ impl<D: Disk> Wal<D> {
         stats.entries += entries.len() as u64;
         stats.entry_bytes += bytes;
         self.stats.set(stats);
-        if self.journal.wants_spare() {
-            self.upkeep_wanted.raise();
+        if self.journal.needs_spare() {
+            self.maintenance_needed.raise();
         }
         Ok(appended.sequence)
     }
 
     /// Returns whether a group commit of `bytes` fits within the size limit.
-    pub fn has_room(&self, bytes: u64) -> bool {
+    pub fn has_capacity(&self, bytes: u64) -> bool {
         self.journal.live_bytes() + bytes <= self.options.live_bytes_max
     }
 
     /// Records that the shard's entries up to and including `through` are durable in its files, or obsolete.
-    pub fn snapshotted(&self, shard: ShardId, through: u64) {
-        self.watermarks.borrow_mut().snapshotted(shard, through);
-        self.upkeep_wanted.raise();
+    pub fn mark_snapshotted(&self, shard: ShardId, through: u64) {
+        self.watermarks.borrow_mut().mark_snapshotted(shard, through);
+        self.maintenance_needed.raise();
     }
 
     /// Records that the shard was removed from this core, so none of its entries needs replay.
     pub fn forget_shard(&self, shard: ShardId) {
-        self.snapshotted(shard, u64::MAX);
+        self.mark_snapshotted(shard, u64::MAX);
     }
 
     /// Retains records from sequence `from` onward even if they are snapshotted, unless the WAL is more than
     /// half full.
-    pub fn hold(&self, from: u64) {
-        if self.held_from.replace(from) < from {
-            self.upkeep_wanted.raise();
+    pub fn retain_from(&self, from: u64) {
+        if self.retained_from.replace(from) < from {
+            self.maintenance_needed.raise();
         }
     }
 
     /// Returns the shard's lowest sequence that would need replay.
-    pub fn low_water(&self, shard: ShardId) -> Option<u64> {
-        self.watermarks.borrow().low(shard)
+    pub fn low_watermark(&self, shard: ShardId) -> Option<u64> {
+        self.watermarks.borrow().low_watermark(shard)
     }
 
     /// Returns the shard that pins the oldest segment, and its lowest unsnapshotted sequence.
-    pub fn laggard(&self) -> Option<(ShardId, u64)> {
+    pub fn oldest_unsnapshotted(&self) -> Option<(ShardId, u64)> {
         self.watermarks.borrow().lowest()
     }
 
@@ -187,13 +187,13 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns the error that writes fail with, if the WAL is closed or read-only.
-    pub fn refusal(&self) -> Option<Error> {
-        self.journal.refusal()
+    pub fn write_error(&self) -> Option<Error> {
+        self.journal.write_error()
     }
 
     /// Returns [`Error::DiskFull`] if appends are out of disk space; see [`Journal::check_space_for_append`].
-    pub async fn check_room(&self) -> Result<()> {
-        self.journal.check_room_for_next().await
+    pub async fn check_free_space(&self) -> Result<()> {
+        self.journal.check_space_for_append().await
     }
 
     pub fn stats(&self) -> WalStats {
@@ -208,29 +208,29 @@ impl<D: Disk> Wal<D> {
     /// Releases segments and zeroes spares until [`Wal::close`] is called. Run this as a separate task so
     /// that appends never wait for it. Errors are passed to `on_error`, and the work is retried in the next
     /// round.
-    pub async fn upkeep_loop(&self, failed: impl Fn(Error)) {
+    pub async fn maintenance_loop(&self, on_error: impl Fn(Error)) {
         loop {
-            let seen = self.upkeep_wanted.count();
+            let seen = self.maintenance_needed.count();
             if self.is_closed.get() {
                 return;
             }
-            if let Err(error) = self.upkeep().await {
-                failed(error);
+            if let Err(error) = self.run_maintenance().await {
+                on_error(error);
             }
-            self.upkeep_wanted.after(seen).await;
+            self.maintenance_needed.after(seen).await;
         }
     }
 
     /// Makes [`Wal::maintenance_loop`] run another round.
-    pub fn request_upkeep(&self) {
-        self.upkeep_wanted.raise();
+    pub fn request_maintenance(&self) {
+        self.maintenance_needed.raise();
     }
 
     /// Runs one round of [`Wal::maintenance_loop`].
-    pub async fn upkeep(&self) -> Result<()> {
+    pub async fn run_maintenance(&self) -> Result<()> {
         let spare = self.journal.make_spare().await;
         // Release segments even if creating the spare failed, because that may free the space it needs.
-        self.journal.release(self.needed_from()).await?;
+        self.journal.release(self.first_needed_sequence()).await?;
         match spare {
             Err(Error::DiskFull { .. }) => Ok(()),
             spare => spare,
@@ -239,26 +239,27 @@ impl<D: Disk> Wal<D> {
 
     /// Returns whether [`Wal::reclaim_space`] would free space: no entry is needed, and the files are not
     /// empty.
-    pub fn can_rest(&self) -> bool {
-        let is_needed = self.laggard().is_some() || self.held_from.get() < self.journal.next_sequence();
-        !is_needed && self.journal.refusal().is_none() && !self.journal.is_resting()
+    pub fn can_reclaim_space(&self) -> bool {
+        let is_needed =
+            self.oldest_unsnapshotted().is_some() || self.retained_from.get() < self.journal.next_sequence();
+        !is_needed && self.journal.write_error().is_none() && !self.journal.uses_no_space()
     }
 
     /// Frees the disk space of an idle WAL. One empty file remains, whose name preserves the sequence, and
     /// the next append creates a new segment. Concurrent appends are safe and their records are retained.
-    pub async fn rest(&self) -> Result<()> {
+    pub async fn reclaim_space(&self) -> Result<()> {
         self.rate.take();
-        self.journal.rest().await?;
-        self.journal.release(self.needed_from()).await?;
+        self.journal.roll_to_empty().await?;
+        self.journal.release(self.first_needed_sequence()).await?;
         self.journal.drop_spares().await
     }
 
     /// Closes the WAL. If no entry needs replay, the WAL is left empty.
     pub async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
-        self.upkeep_wanted.raise();
-        if self.can_rest() {
-            match ignore_failed_removal(self.rest().await) {
+        self.maintenance_needed.raise();
+        if self.can_reclaim_space() {
+            match ignore_failed_removal(self.reclaim_space().await) {
                 // If the disk is full, the next startup only replays more than necessary.
                 Ok(()) | Err(Error::DiskFull { .. }) => {}
                 Err(error) => return Err(error),
@@ -268,10 +269,11 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns the lowest sequence that must be retained.
-    fn needed_from(&self) -> u64 {
-        let has_room = self.live_bytes() <= self.live_bytes_max() / 2;
-        let held_from = if has_room { self.held_from.get() } else { u64::MAX };
-        let replayed_from = self.laggard().map_or(self.journal.next_sequence(), |(_, sequence)| sequence);
-        replayed_from.min(held_from)
+    fn first_needed_sequence(&self) -> u64 {
+        let can_retain = self.live_bytes() <= self.live_bytes_max() / 2;
+        let retained_from = if can_retain { self.retained_from.get() } else { u64::MAX };
+        let replay_from =
+            self.oldest_unsnapshotted().map_or(self.journal.next_sequence(), |(_, sequence)| sequence);
+        replay_from.min(retained_from)
     }
 }

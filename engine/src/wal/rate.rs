@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_counts_for_one_more_window() {
+    fn burst_counts_for_one_more_window() {
         let mut rate = WriteRate::default();
         let writes = [(100, 0), (100, 0), (1, 1), (1, 2), (50, 2), (1, 4)];
         assert_eq!(

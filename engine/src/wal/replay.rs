@@ -5,9 +5,9 @@
 
 use std::ops::RangeInclusive;
 
-use super::entry::entries_of;
+use super::entry::decode_entries;
 use super::watermark::Watermarks;
-use super::{Entry, Wal, WalOptions, folder};
+use super::{Entry, Wal, WalOptions, dir};
 use crate::disk::{Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{JournalOptions, Progress, Replay, ReplayReport};
@@ -16,7 +16,7 @@ use crate::model::ShardId;
 /// A WAL reader.
 pub struct WalReplay<D: Disk> {
     journal: Replay<D>,
-    folder: String,
+    dir: String,
     options: WalOptions,
     watermarks: Watermarks,
     entries: u64,
@@ -32,14 +32,14 @@ pub struct ReplayedGroup<'a> {
 impl<D: Disk> WalReplay<D> {
     /// Opens a WAL for replay. A missing WAL is treated as empty.
     pub async fn open(disk: D, wal_id: u64, options: WalOptions) -> Result<Self> {
-        let folder = folder(wal_id);
-        let journal = Replay::open(disk, &folder, options.journal).await?;
-        Ok(Self { journal, folder, options, watermarks: Watermarks::default(), entries: 0 })
+        let directory = dir(wal_id);
+        let journal = Replay::open(disk, &directory, options.journal).await?;
+        Ok(Self { journal, dir: directory, options, watermarks: Watermarks::default(), entries: 0 })
     }
 
     /// Restricts replay to the segments that contain `sequences`. Must be called before [`WalReplay::next`].
-    pub fn keep_only(&mut self, sequences: RangeInclusive<u64>) {
-        self.journal.keep_only(sequences);
+    pub fn restrict_to(&mut self, sequences: RangeInclusive<u64>) {
+        self.journal.restrict_to(sequences);
     }
 
     /// Returns the next group, or `None` at the end. Its entries are retained until
@@ -49,23 +49,23 @@ impl<D: Disk> WalReplay<D> {
             return Ok(None);
         };
         // The checksum is valid, so a newer version wrote this record. Skipping it would lose data.
-        let Some(entries) = entries_of(record.body) else {
+        let Some(entries) = decode_entries(record.body) else {
             let what = format!(
                 "record {} contains unknown entries; it may have been written by a newer version",
                 record.sequence
             );
-            return Err(Error::Corrupted { file: self.folder.clone(), offset: 0, what });
+            return Err(Error::Corrupted { file: self.dir.clone(), offset: 0, what });
         };
         for entry in &entries {
-            self.watermarks.note(entry.shard(), record.segment.epoch, record.sequence);
+            self.watermarks.record(entry.shard(), record.segment.epoch, record.sequence);
         }
         self.entries += entries.len() as u64;
         Ok(Some(ReplayedGroup { sequence: record.sequence, entries }))
     }
 
     /// Like [`Wal::mark_snapshotted`], for use during replay.
-    pub fn snapshotted(&mut self, shard: ShardId, through: u64) {
-        self.watermarks.snapshotted(shard, through);
+    pub fn mark_snapshotted(&mut self, shard: ShardId, through: u64) {
+        self.watermarks.mark_snapshotted(shard, through);
     }
 
     pub fn progress(&self) -> Progress {
@@ -88,16 +88,16 @@ impl<D: Disk> WalReplay<D> {
     /// `highest_used` is the highest sequence of this WAL in any manifest. Even if the tail is lost, new
     /// entries must not reuse its sequences, because they would be mistaken for entries that are already in
     /// files.
-    pub async fn finish(mut self, known: u64) -> Result<(Wal<D>, ReplayReport)> {
+    pub async fn finish(mut self, highest_used: u64) -> Result<(Wal<D>, ReplayReport)> {
         while self.next().await?.is_some() {}
-        let (journal, report) = self.journal.finish(known).await?;
+        let (journal, report) = self.journal.finish(highest_used).await?;
         Ok((Wal::new(journal, self.options, self.watermarks), report))
     }
 
     /// Empties the WAL of a core that no longer exists, once all its entries are stored elsewhere. The
     /// sequence is preserved in case the core returns.
-    pub async fn retire(self, known: u64) -> Result<()> {
-        let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(known).await?;
+    pub async fn retire(self, highest_used: u64) -> Result<()> {
+        let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(highest_used).await?;
         journal.roll().await?;
         // The next startup skips any remaining entries, because the manifests cover them.
         ignore_failed_removal(journal.release(u64::MAX).await)?;

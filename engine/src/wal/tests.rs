@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use futures_lite::future::{block_on, or, zip};
 
 use super::*;
-use crate::disk::sim::{SimDisk, SimOptions, Stopped};
+use crate::disk::sim::{SimDisk, SimOptions, StopMode};
 use crate::disk::{BLOCK_BYTES, uring};
 use crate::error::Error;
 use crate::journal::Compression;
@@ -32,7 +32,7 @@ async fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Vec<(u64, ShardId, Vec<u8
             found.push((group.sequence, entry.shard(), body));
         }
     }
-    assert_eq!(replay.report().damages, []);
+    assert_eq!(replay.report().corruptions, []);
     assert_eq!(replay.entries(), found.len() as u64);
     let (wal, _) = replay.finish(0).await?;
     Ok((wal, found))
@@ -43,7 +43,7 @@ fn write(shard: u64, batch: &[u8]) -> Entry<'_> {
 }
 
 #[test]
-fn a_group_is_replayed_whole_in_order_and_with_its_sequence() {
+fn group_is_replayed_in_order_with_its_sequence() {
     let disk = SimDisk::new(1);
     block_on(async {
         let (wal, found) = open(&disk).await.unwrap();
@@ -56,13 +56,13 @@ fn a_group_is_replayed_whole_in_order_and_with_its_sequence() {
         let (wal, found) = open(&disk.crash()).await.unwrap();
         let want = [(1, 1, b"one".to_vec()), (1, 2, long), (1, 3, b"gone".to_vec()), (2, 4, vec![])];
         assert_eq!(found, want.map(|(sequence, shard, body)| (sequence, ShardId(shard), body)));
-        assert_eq!(wal.low_water(ShardId(4)), Some(2));
+        assert_eq!(wal.low_watermark(ShardId(4)), Some(2));
         assert_eq!(wal.last_sequence(), 2);
     });
 }
 
 #[test]
-fn a_full_wal_names_the_laggard_and_takes_writes_again_once_it_is_snapshotted() {
+fn full_wal_accepts_writes_after_oldest_shard_snapshots() {
     let disk = SimDisk::new(2);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
@@ -71,20 +71,20 @@ fn a_full_wal_names_the_laggard_and_takes_writes_again_once_it_is_snapshotted() 
             for round in 0..10 {
                 let full = loop {
                     match wal.append(&[write(2, b"busy")]).await {
-                        Ok(sequence) => wal.snapshotted(ShardId(2), sequence),
+                        Ok(sequence) => wal.mark_snapshotted(ShardId(2), sequence),
                         Err(error) => break error,
                     }
                 };
                 assert_eq!(full, Error::Full { what: "the WAL".into() });
-                let (laggard, sequence) = wal.laggard().unwrap();
-                assert_eq!(laggard, ShardId(1));
+                let (oldest_shard, sequence) = wal.oldest_unsnapshotted().unwrap();
+                assert_eq!(oldest_shard, ShardId(1));
                 let delete = Entry::Delete { shard: ShardId(2), group: GROUP, body: b"" };
                 let last = wal.append(&[delete]).await.expect("a full WAL accepts deletes");
-                wal.snapshotted(ShardId(2), last);
+                wal.mark_snapshotted(ShardId(2), last);
                 wal.append(&[write(1, b"late")]).await.unwrap_err();
-                wal.snapshotted(laggard, sequence);
-                wal.upkeep().await.unwrap();
-                assert!(wal.has_room(4096), "round {round}");
+                wal.mark_snapshotted(oldest_shard, sequence);
+                wal.run_maintenance().await.unwrap();
+                assert!(wal.has_capacity(4096), "round {round}");
                 wal.append(&[write(1, b"next")]).await.unwrap();
             }
             let stats = wal.stats();
@@ -94,19 +94,19 @@ fn a_full_wal_names_the_laggard_and_takes_writes_again_once_it_is_snapshotted() 
             );
             wal.close().await.unwrap();
         };
-        zip(work, wal.upkeep_loop(|_| {})).await;
+        zip(work, wal.maintenance_loop(|_| {})).await;
     });
 }
 
 #[test]
-fn a_wal_without_needed_entries_is_left_empty_by_a_close_and_keeps_its_sequence() {
+fn close_empties_snapshotted_wal_and_preserves_sequence() {
     let disk = SimDisk::new(3);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
         for _ in 0..20 {
             let sequence = wal.append(&[write(1, b"x"), write(2, b"y")]).await.unwrap();
-            wal.snapshotted(ShardId(1), sequence);
-            wal.snapshotted(ShardId(2), sequence);
+            wal.mark_snapshotted(ShardId(1), sequence);
+            wal.mark_snapshotted(ShardId(2), sequence);
         }
         wal.close().await.unwrap();
         assert_eq!(wal.append(&[write(1, b"x")]).await, Err(Error::Closed));
@@ -121,7 +121,7 @@ fn a_wal_without_needed_entries_is_left_empty_by_a_close_and_keeps_its_sequence(
 }
 
 #[test]
-fn a_retired_wal_is_empty_and_its_sequence_goes_on() {
+fn retired_wal_is_empty_and_preserves_its_sequence() {
     let disk = SimDisk::new(4);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
@@ -141,7 +141,7 @@ fn a_retired_wal_is_empty_and_its_sequence_goes_on() {
 }
 
 #[test]
-fn a_sequence_that_a_manifest_knows_is_never_given_again() {
+fn sequence_in_a_manifest_is_never_reused() {
     let disk = SimDisk::new(5);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
@@ -150,41 +150,45 @@ fn a_sequence_that_a_manifest_knows_is_never_given_again() {
         }
         let (path, _) = disk.files()[0].clone();
         // Corrupt the last record. Without the manifest's sequence, this would look like a torn tail.
-        disk.flip(&path, 2 * BLOCK_BYTES + 50, 1);
+        disk.flip_bits(&path, 2 * BLOCK_BYTES + 50, 1);
         let replay = WalReplay::open(disk.clone(), 1, options()).await.unwrap();
         let (wal, report) = replay.finish(3).await.unwrap();
-        assert_eq!(report.damages.len(), 1);
-        assert_eq!(report.damages[0].sequences, 3..4);
+        assert_eq!(report.corruptions.len(), 1);
+        assert_eq!(report.corruptions[0].sequences, 3..4);
         assert_eq!(wal.append(&[write(1, b"y")]).await.unwrap(), 4);
         // Sequences are not reused even if the whole directory is missing.
         let empty = WalReplay::open(SimDisk::new(6), 1, options()).await.unwrap();
         let (wal, report) = empty.finish(9).await.unwrap();
-        assert_eq!(report.damages, []);
+        assert_eq!(report.corruptions, []);
         assert_eq!(wal.append(&[write(1, b"y")]).await.unwrap(), 10);
     });
 }
 
 #[test]
-fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
+fn idle_wal_uses_no_space_until_the_next_append() {
     let mut disk = SimDisk::new(11);
     block_on(async {
         let mut last = 0;
-        for life in 0..3 {
+        for session in 0..3 {
             let (wal, found) = open(&disk).await.unwrap();
-            assert!(found.is_empty() && !wal.can_rest(), "there is no space to reclaim");
+            assert!(found.is_empty() && !wal.can_reclaim_space(), "there is no space to reclaim");
             for round in 0..2 {
                 for _ in 0..30 {
                     last = wal.append(&[write(1, b"x")]).await.unwrap();
-                    wal.snapshotted(ShardId(1), last - 1);
-                    wal.upkeep().await.unwrap();
-                    assert!(!wal.can_rest(), "an entry is needed");
+                    wal.mark_snapshotted(ShardId(1), last - 1);
+                    wal.run_maintenance().await.unwrap();
+                    assert!(!wal.can_reclaim_space(), "an entry is needed");
                 }
                 assert!(wal.stats().spares_now > 0);
-                wal.snapshotted(ShardId(1), last);
-                assert!(wal.can_rest());
-                wal.rest().await.unwrap();
-                assert!(!wal.can_rest());
-                assert_eq!((disk.used_bytes(), disk.files().len()), (0, 1), "session {life}, round {round}");
+                wal.mark_snapshotted(ShardId(1), last);
+                assert!(wal.can_reclaim_space());
+                wal.reclaim_space().await.unwrap();
+                assert!(!wal.can_reclaim_space());
+                assert_eq!(
+                    (disk.used_bytes(), disk.files().len()),
+                    (0, 1),
+                    "session {session}, round {round}"
+                );
                 let stats = wal.stats();
                 assert_eq!((stats.live_bytes_now, stats.segments_now, stats.spares_now), (0, 1, 0));
                 assert_eq!(wal.last_sequence(), last);
@@ -193,22 +197,22 @@ fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
         }
         let (wal, _) = open(&disk).await.unwrap();
         assert_eq!(wal.append(&[write(1, b"x")]).await.unwrap(), last + 1);
-        wal.upkeep().await.unwrap();
+        wal.run_maintenance().await.unwrap();
         assert_eq!(disk.files().len(), 1, "the empty segment was removed");
         let disk = disk.crash();
         let (wal, found) = open(&disk).await.unwrap();
         assert_eq!(found, [(last + 1, ShardId(1), b"x".to_vec())]);
         // Segments from an earlier session are also released.
-        wal.snapshotted(ShardId(1), last + 1);
-        assert!(wal.can_rest());
-        wal.rest().await.unwrap();
-        assert_eq!((disk.used_bytes(), wal.can_rest()), (0, false));
+        wal.mark_snapshotted(ShardId(1), last + 1);
+        assert!(wal.can_reclaim_space());
+        wal.reclaim_space().await.unwrap();
+        assert_eq!((disk.used_bytes(), wal.can_reclaim_space()), (0, false));
     });
 }
 
 /// The state that a store would have recorded across its sessions.
 #[derive(Default)]
-struct Known {
+struct ExpectedState {
     /// The sequence and shard of each acknowledged entry, in order.
     acknowledged: Vec<(u64, u64)>,
     /// The snapshotted sequence of each shard, as its manifest would record it.
@@ -217,7 +221,7 @@ struct Known {
 
 /// Simulates one store session: group commits to three shards, occasional snapshots and concurrent
 /// maintenance.
-async fn life(disk: &SimDisk, known: &RefCell<Known>) -> Result<()> {
+async fn run_session(disk: &SimDisk, expected: &RefCell<ExpectedState>) -> Result<()> {
     let (wal, _) = open(disk).await?;
     let work = async {
         for step in 0..18u64 {
@@ -226,56 +230,56 @@ async fn life(disk: &SimDisk, known: &RefCell<Known>) -> Result<()> {
                 (0..3).filter(|shard| (step + shard) % 3 != 0).map(|shard| write(shard, &batch)).collect();
             let sequence = wal.append(&entries).await?;
             for entry in &entries {
-                known.borrow_mut().acknowledged.push((sequence, entry.shard().0));
+                expected.borrow_mut().acknowledged.push((sequence, entry.shard().0));
             }
             if step % 4 == 3 {
                 let shard = step % 3;
-                known.borrow_mut().snapshotted[shard as usize] = sequence;
-                wal.snapshotted(ShardId(shard), sequence);
+                expected.borrow_mut().snapshotted[shard as usize] = sequence;
+                wal.mark_snapshotted(ShardId(shard), sequence);
             }
             if step == 8 {
                 // Go idle: snapshot everything and reclaim the WAL's space.
-                known.borrow_mut().snapshotted = [sequence; 3];
-                (0..3).for_each(|shard| wal.snapshotted(ShardId(shard), sequence));
-                wal.rest().await?;
+                expected.borrow_mut().snapshotted = [sequence; 3];
+                (0..3).for_each(|shard| wal.mark_snapshotted(ShardId(shard), sequence));
+                wal.reclaim_space().await?;
             }
             if step == 13 {
                 // Some entries are still needed and must be retained.
-                wal.rest().await?;
+                wal.reclaim_space().await?;
             }
         }
         wal.close().await
     };
     let ended = or(async { Some(work.await) }, async {
-        wal.upkeep_loop(|_| {}).await;
+        wal.maintenance_loop(|_| {}).await;
         std::future::pending().await
     });
     ended.await.unwrap_or(Ok(()))
 }
 
 #[test]
-fn a_power_cut_at_any_change_loses_no_needed_entry_and_tears_no_group() {
+fn crash_at_any_change_loses_no_entry_and_tears_no_group() {
     let changes = {
         let disk = SimDisk::new(7);
-        let known = RefCell::default();
+        let expected = RefCell::default();
         block_on(async {
-            life(&disk, &known).await.unwrap();
-            life(&disk, &known).await.unwrap();
+            run_session(&disk, &expected).await.unwrap();
+            run_session(&disk, &expected).await.unwrap();
         });
         disk.changes()
     };
     for change in 0..changes {
-        let stopped = if change % 2 == 0 { Stopped::Fails } else { Stopped::Hangs };
+        let stopped = if change % 2 == 0 { StopMode::Fails } else { StopMode::Hangs };
         let disk = SimDisk::with_options(SimOptions { seed: change, polls_max: 3, capacity_bytes: None });
         disk.stop_at_change(change, stopped);
-        let known = RefCell::new(Known::default());
-        let lives = async {
-            if life(&disk, &known).await.is_ok() {
-                let _ = life(&disk, &known).await;
+        let expected = RefCell::new(ExpectedState::default());
+        let sessions = async {
+            if run_session(&disk, &expected).await.is_ok() {
+                let _ = run_session(&disk, &expected).await;
             }
         };
-        block_on(or(lives, disk.stopped()));
-        let Known { acknowledged, snapshotted } = known.into_inner();
+        block_on(or(sessions, disk.stopped()));
+        let ExpectedState { acknowledged, snapshotted } = expected.into_inner();
         for seed in 0..3 {
             let (wal, found) = block_on(open(&disk.crash_with_seed(seed))).unwrap();
             let found: Vec<(u64, u64)> =
@@ -298,7 +302,7 @@ fn a_power_cut_at_any_change_loses_no_needed_entry_and_tears_no_group() {
 }
 
 #[test]
-fn a_failed_write_makes_the_wal_read_only_with_the_reason() {
+fn failed_write_makes_the_wal_read_only() {
     let disk = SimDisk::new(8);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
@@ -307,13 +311,13 @@ fn a_failed_write_makes_the_wal_read_only_with_the_reason() {
         let failed = wal.append(&[write(1, b"y")]).await;
         assert!(matches!(&failed, Err(Error::ReadOnly { reason }) if reason.contains("wal/1")), "{failed:?}");
         assert_eq!(wal.append(&[write(1, b"z")]).await, failed);
-        assert_eq!(wal.refusal(), failed.err());
+        assert_eq!(wal.write_error(), failed.err());
         assert_eq!(open(&disk.crash()).await.unwrap().1[0].2, b"x");
     });
 }
 
 #[test]
-fn a_full_disk_is_said_and_the_wal_goes_on_by_itself_when_there_is_room() {
+fn wal_recovers_from_disk_full_when_space_is_freed() {
     let segment_bytes = options().journal.segment_bytes;
     let disk =
         SimDisk::with_options(SimOptions { seed: 9, polls_max: 0, capacity_bytes: Some(3 * segment_bytes) });
@@ -321,21 +325,21 @@ fn a_full_disk_is_said_and_the_wal_goes_on_by_itself_when_there_is_room() {
         let (wal, _) = open(&disk).await.unwrap();
         let mut acknowledged = 0;
         let full = loop {
-            let told = wal.check_room().await;
+            let space_check = wal.check_free_space().await;
             let appended = wal.append(&[write(1, b"x")]).await;
-            assert_eq!(told, appended.clone().map(drop), "after {acknowledged}");
+            assert_eq!(space_check, appended.clone().map(drop), "after {acknowledged}");
             match appended {
                 Ok(_) => acknowledged += 1,
                 Err(error) => break error,
             }
         };
         assert_eq!((acknowledged, full), (24, Error::DiskFull { free_bytes: 0 }));
-        assert!(wal.check_room().await.is_err());
-        assert_eq!(wal.refusal(), None);
+        assert!(wal.check_free_space().await.is_err());
+        assert_eq!(wal.write_error(), None);
         // A snapshot frees space by releasing segments.
-        wal.snapshotted(ShardId(1), 20);
-        wal.upkeep().await.unwrap();
-        assert_eq!(wal.check_room().await, Ok(()));
+        wal.mark_snapshotted(ShardId(1), 20);
+        wal.run_maintenance().await.unwrap();
+        assert_eq!(wal.check_free_space().await, Ok(()));
         wal.append(&[write(1, b"x")]).await.unwrap();
         let (_, found) = open(&disk.crash()).await.unwrap();
         assert_eq!(found.last().map(|(sequence, _, _)| *sequence), Some(25));
@@ -343,43 +347,46 @@ fn a_full_disk_is_said_and_the_wal_goes_on_by_itself_when_there_is_room() {
 }
 
 #[test]
-fn entries_of_a_later_version_stop_the_start_instead_of_being_skipped() {
+fn unknown_entry_kind_fails_replay() {
     let disk = SimDisk::new(10);
     block_on(async {
         let (journal, _) =
-            Journal::open(disk.clone(), &folder(1), options().journal, |_, _| Ok(())).await.unwrap();
+            Journal::open(disk.clone(), &dir(1), options().journal, |_, _| Ok(())).await.unwrap();
         journal.append(&[200; ENTRY_HEADER_BYTES]).await.unwrap();
-        let refused = open(&disk).await.err();
-        assert!(matches!(refused, Some(Error::Corrupted { .. })), "{refused:?}");
+        let error = open(&disk).await.err();
+        assert!(matches!(error, Some(Error::Corrupted { .. })), "{error:?}");
     });
 }
 
 #[test]
-fn on_a_real_disk_groups_are_durable_replayed_and_released() {
+fn groups_are_replayed_and_released_on_a_real_disk() {
     uring::tests::on_disk(|disk| async move {
-        for compression in [Compression::Never, Compression::WhenItPays] {
+        for compression in [Compression::Never, Compression::Adaptive] {
             let mut options = options();
             options.journal.compression = compression;
-            for life in 0..2u64 {
+            for session in 0..2u64 {
                 let mut replay = WalReplay::open(disk.clone(), 5, options).await.unwrap();
                 let mut needed = 0;
                 while let Some(group) = replay.next().await.unwrap() {
                     needed += group.entries.len();
                 }
                 // Ten entries are needed, but more remain because only whole segments are released.
-                assert!(if life == 0 { needed == 0 } else { (10..80).contains(&needed) }, "{needed} entries");
+                assert!(
+                    if session == 0 { needed == 0 } else { (10..80).contains(&needed) },
+                    "{needed} entries"
+                );
                 let (wal, report) = replay.finish(0).await.unwrap();
-                assert_eq!(report.damages, []);
-                let batch = vec![life as u8; 7000];
+                assert_eq!(report.corruptions, []);
+                let batch = vec![session as u8; 7000];
                 for _ in 0..40 {
                     let sequence = wal.append(&[write(1, &batch), write(2, &batch)]).await.unwrap();
-                    wal.snapshotted(ShardId(1), sequence.saturating_sub(5));
-                    wal.snapshotted(ShardId(2), sequence.saturating_sub(5));
-                    wal.upkeep().await.unwrap();
+                    wal.mark_snapshotted(ShardId(1), sequence.saturating_sub(5));
+                    wal.mark_snapshotted(ShardId(2), sequence.saturating_sub(5));
+                    wal.run_maintenance().await.unwrap();
                 }
-                if life == 1 {
-                    wal.snapshotted(ShardId(1), u64::MAX);
-                    wal.snapshotted(ShardId(2), u64::MAX);
+                if session == 1 {
+                    wal.mark_snapshotted(ShardId(1), u64::MAX);
+                    wal.mark_snapshotted(ShardId(2), u64::MAX);
                 }
                 wal.close().await.unwrap();
             }

@@ -23,7 +23,7 @@ struct Span {
 
 impl Watermarks {
     /// Records a durable entry for the shard. Sequences must be passed in ascending order.
-    pub(super) fn note(&mut self, shard: ShardId, epoch: u64, sequence: u64) {
+    pub(super) fn record(&mut self, shard: ShardId, epoch: u64, sequence: u64) {
         let spans = self.shards.entry(shard).or_default();
         match spans.back_mut() {
             Some(span) if span.epoch == epoch => span.last = sequence,
@@ -31,7 +31,7 @@ impl Watermarks {
         }
     }
 
-    pub(super) fn snapshotted(&mut self, shard: ShardId, through: u64) {
+    pub(super) fn mark_snapshotted(&mut self, shard: ShardId, through: u64) {
         let Some(spans) = self.shards.get_mut(&shard) else {
             return;
         };
@@ -47,7 +47,7 @@ impl Watermarks {
         }
     }
 
-    pub(super) fn low(&self, shard: ShardId) -> Option<u64> {
+    pub(super) fn low_watermark(&self, shard: ShardId) -> Option<u64> {
         Some(self.shards.get(&shard)?.front()?.first)
     }
 
@@ -63,28 +63,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_is_the_shard_not_snapshotted_for_the_longest_time() {
+    fn lowest_is_the_shard_with_oldest_unsnapshotted_entry() {
         let mut marks = Watermarks::default();
         let (a, b, c) = (ShardId(1), ShardId(2), ShardId(3));
         assert_eq!(marks.lowest(), None);
         for (shard, epoch, sequence) in [(a, 1, 1), (b, 1, 2), (a, 1, 3), (c, 2, 4), (a, 2, 5), (b, 2, 5)] {
-            marks.note(shard, epoch, sequence);
+            marks.record(shard, epoch, sequence);
         }
         let check = |marks: &Watermarks, lows: [Option<u64>; 3], lowest: Option<(ShardId, u64)>| {
-            assert_eq!([marks.low(a), marks.low(b), marks.low(c)], lows);
+            assert_eq!([marks.low_watermark(a), marks.low_watermark(b), marks.low_watermark(c)], lows);
             assert_eq!(marks.lowest(), lowest);
         };
         check(&marks, [Some(1), Some(2), Some(4)], Some((a, 1)));
-        marks.snapshotted(a, 1);
+        marks.mark_snapshotted(a, 1);
         check(&marks, [Some(2), Some(2), Some(4)], Some((a, 2)));
-        marks.snapshotted(a, 3);
+        marks.mark_snapshotted(a, 3);
         check(&marks, [Some(5), Some(2), Some(4)], Some((b, 2)));
-        marks.snapshotted(b, 9);
+        marks.mark_snapshotted(b, 9);
         check(&marks, [Some(5), None, Some(4)], Some((c, 4)));
-        marks.snapshotted(c, u64::MAX);
-        marks.snapshotted(a, 4);
+        marks.mark_snapshotted(c, u64::MAX);
+        marks.mark_snapshotted(a, 4);
         check(&marks, [Some(5), None, None], Some((a, 5)));
-        marks.snapshotted(a, 5);
+        marks.mark_snapshotted(a, 5);
         check(&marks, [None; 3], None);
     }
 }

@@ -8,7 +8,7 @@ pub mod workload;
 use std::collections::BTreeMap;
 
 use futures_lite::future::{block_on, or};
-use tidemark_engine::cache::Part;
+use tidemark_engine::cache::ReadSelection;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{
@@ -16,8 +16,8 @@ use tidemark_engine::model::{
 };
 use tidemark_engine::shard::ShardView;
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions, WriteOutcome};
-use tidemark_engine::task::yield_budget::Pace;
-use tidemark_engine::tsm::Wanted;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_engine::tsm::ColumnSelection;
 use tidemark_engine::{Error, Result};
 
 pub const SECOND: u64 = 1_000_000_000;
@@ -79,10 +79,10 @@ pub fn field_type(kind: u8) -> FieldType {
 }
 
 pub fn batch(points: &[&Point], version: u64) -> Batch {
-    batch_of(points, (version, 1))
+    versioned_batch(points, (version, 1))
 }
 
-pub fn batch_of(points: &[&Point], version: Version) -> Batch {
+pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
     let mut builder = BatchBuilder::new();
     for point in points {
         let key = SeriesKey(key(point.measurement, point.tag));
@@ -105,7 +105,7 @@ pub fn batch_of(points: &[&Point], version: Version) -> Batch {
     builder.finish(version.0, version.1)
 }
 
-pub fn writes_of(points: &[Point], version: u64) -> Vec<ShardWrite> {
+pub fn shard_writes(points: &[Point], version: u64) -> Vec<ShardWrite> {
     let mut by_shard: BTreeMap<ShardId, (ShardRef, Vec<&Point>)> = BTreeMap::new();
     for point in points {
         let shard = shard_of(point);
@@ -148,10 +148,10 @@ pub async fn open(disk: &SimDisk, options: StoreOptions) -> Result<Store<SimDisk
 
 /// Blocks on `work` while running the store's commit loop.
 pub fn run<T>(store: &Store<SimDisk>, work: impl Future<Output = T>) -> T {
-    block_on(beside(store, work))
+    block_on(with_commit_loop(store, work))
 }
 
-pub async fn beside<T>(store: &Store<SimDisk>, work: impl Future<Output = T>) -> T {
+pub async fn with_commit_loop<T>(store: &Store<SimDisk>, work: impl Future<Output = T>) -> T {
     let committing = async {
         store.commit_loop().await;
         std::future::pending().await
@@ -166,13 +166,13 @@ pub async fn write(
     version: u64,
     now_ns: u64,
 ) -> Result<Vec<WriteOutcome>> {
-    let writes = writes_of(points, version);
-    learned(store, &writes).await?;
+    let writes = shard_writes(points, version);
+    register_types(store, &writes).await?;
     store.write(writes, now_ns).await
 }
 
 /// Registers all field types used by `writes`.
-pub async fn learned(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()> {
+pub async fn register_types(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()> {
     for write in writes {
         for unknown in store.unknown_fields(write.group, &write.batch) {
             let known = store.register_fields(write.group, unknown).await?;
@@ -198,7 +198,7 @@ pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
 }
 
 /// Runs background work from `now` until `end`, advancing time whenever the store is idle.
-pub async fn live_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
+pub async fn run_background_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
     while now < end {
         match store.background_step(now, 64 << 10).await.expect("a step") {
             // Yield to the commit loop, which runs WAL maintenance.
@@ -220,7 +220,7 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
             while let Some(series) = cursor.next().await? {
                 let masks = view.masks(file, &series.key);
                 for block in &series.blocks {
-                    let read = reader.read_block(block, Wanted::All).await?;
+                    let read = reader.read_block(block, ColumnSelection::All).await?;
                     let mut rows = Rows { times: read.times, ..Rows::default() };
                     for (field, column) in read.columns {
                         let field = schema.field(field).expect("a field of the schema");
@@ -232,14 +232,14 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
                 }
             }
         }
-        for &position in view.cache.sorted(&Pace::new()).await.iter() {
-            if let Some(rows) = view.cache.read(position, Part::ALL, &Pace::new()).await {
+        for &position in view.cache.sorted(&YieldBudget::new()).await.iter() {
+            if let Some(rows) = view.cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await {
                 let key = view.cache.with_key(position, <[u8]>::to_vec);
                 found.entry(key).or_default().append(&rows);
             }
         }
         for (key, mut rows) in found {
-            rows.bring_to_order();
+            rows.sort_and_deduplicate();
             for (at, &time) in rows.times.iter().enumerate() {
                 for (field, column) in rows.fields.iter().zip(&rows.columns) {
                     if let Some(value) = column.get(at) {
@@ -259,7 +259,7 @@ pub async fn read_all(store: &Store<SimDisk>) -> Result<Model> {
 }
 
 /// Removes empty rows and series.
-pub fn tidy(mut model: Model) -> Model {
+pub fn normalized(mut model: Model) -> Model {
     for series in model.values_mut() {
         series.retain(|_, row| !row.is_empty());
     }

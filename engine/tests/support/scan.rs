@@ -26,7 +26,7 @@ pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, lim
         columns: kinds.iter().map(column).collect(),
         dimensions: vec![b"t".to_vec()],
         descending,
-        output: ScanOutput::Rows { limit, ahead: false },
+        output: ScanOutput::Rows { limit, lookahead: false },
         budget_bytes: 1 << 20,
         series_max: 0,
     };

@@ -6,7 +6,7 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::{DeleteRequest, Store};
 
-use super::{Model, Point, SECOND, settle, shards, tidy, write, write_to};
+use super::{Model, Point, SECOND, normalized, settle, shards, write, write_to};
 
 /// Number of batches that the workload writes.
 const BATCHES: i64 = 14;
@@ -24,9 +24,9 @@ fn points(batch: i64) -> Vec<Point> {
 
 /// The operations that the client has started, and those that the store has acknowledged.
 #[derive(Default)]
-pub struct Known {
+pub struct History {
     pub acknowledged: Vec<i64>,
-    pub under_way: Option<i64>,
+    pub in_flight: Option<i64>,
     pub is_deleted: bool,
     pub is_deleting: bool,
 }
@@ -34,13 +34,13 @@ pub struct Known {
 const DELETED: TimeRange = TimeRange { start: 20, end: 42 };
 
 /// Runs writes, a delete, snapshots and compactions. The commit loop must be running.
-pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemark_engine::Result<()> {
+pub async fn workload(store: &Store<SimDisk>, history: &RefCell<History>) -> tidemark_engine::Result<()> {
     let mut now = SECOND;
     for batch in 0..BATCHES {
-        known.borrow_mut().under_way = Some(batch);
+        history.borrow_mut().in_flight = Some(batch);
         write(store, &points(batch), now, now).await?;
-        known.borrow_mut().under_way = None;
-        known.borrow_mut().acknowledged.push(batch);
+        history.borrow_mut().in_flight = None;
+        history.borrow_mut().acknowledged.push(batch);
         now += SECOND;
         if batch % 3 == 2 {
             // Pause long enough for a snapshot, and once for a full compaction.
@@ -48,7 +48,7 @@ pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemar
             settle(store, now).await?;
         }
         if batch == 6 {
-            known.borrow_mut().is_deleting = true;
+            history.borrow_mut().is_deleting = true;
             let request = DeleteRequest {
                 shards: shards(),
                 measurement: None,
@@ -57,7 +57,7 @@ pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemar
                 version: None,
             };
             store.delete(request, now).await?;
-            known.borrow_mut().is_deleted = true;
+            history.borrow_mut().is_deleted = true;
         }
     }
     Ok(())
@@ -65,21 +65,23 @@ pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemar
 
 /// Returns every valid state of the store. An unacknowledged batch or delete may or may not have been
 /// applied.
-pub fn possible(known: &Known) -> Vec<Model> {
+pub fn valid_states(history: &History) -> Vec<Model> {
     let mut contents = Vec::new();
-    for with_under_way in [false, true] {
+    for with_in_flight in [false, true] {
         for with_delete in [false, true] {
-            if with_delete && !known.is_deleting || !with_delete && known.is_deleted {
+            if with_delete && !history.is_deleting || !with_delete && history.is_deleted {
                 continue;
             }
             let mut model = Model::new();
-            for &batch in known.acknowledged.iter().chain(known.under_way.iter().filter(|_| with_under_way)) {
+            for &batch in
+                history.acknowledged.iter().chain(history.in_flight.iter().filter(|_| with_in_flight))
+            {
                 write_to(&mut model, &points(batch));
                 if batch == 6 && with_delete {
                     model.values_mut().for_each(|series| series.retain(|time, _| !DELETED.contains(*time)));
                 }
             }
-            contents.push(tidy(model));
+            contents.push(normalized(model));
         }
     }
     contents

@@ -6,7 +6,7 @@ use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Column, FieldType, TimeRange, Value, series_key};
-use tidemark_engine::tsm::{FileMeta, TsmReader, TsmWriter, Wanted};
+use tidemark_engine::tsm::{ColumnSelection, FileMeta, TsmReader, TsmWriter};
 
 pub const PATH: &str = "data/7/12/1.tsm";
 
@@ -106,7 +106,7 @@ pub async fn contents<D: Disk>(reader: &TsmReader<D>) -> Result<Contents> {
     while let Some(series) = cursor.next().await? {
         for block in &series.blocks {
             all.summaries.push(format!("{:?}", reader.summaries(block)?));
-            let rows = reader.read_block(block, Wanted::All).await?;
+            let rows = reader.read_block(block, ColumnSelection::All).await?;
             for (field, column) in &rows.columns {
                 let Some(field) = schema.field(*field) else {
                     return Err(reader.corrupted(block.page_offset(), "unknown field"));

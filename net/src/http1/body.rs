@@ -17,7 +17,7 @@ use hyper::body::{Body as _, Incoming};
 
 use super::{Cancellation, Connection};
 use crate::error::{Error, Result};
-use crate::limits::{BODY_REST_BYTES_MAX, BODY_STEP_BYTES, INFLATE_STEP_BYTES};
+use crate::limits::{BODY_DRAIN_BYTES_MAX, BODY_STEP_BYTES, INFLATE_STEP_BYTES};
 use crate::pool::Reservation;
 
 /// How a body is compressed.
@@ -29,7 +29,7 @@ pub enum Encoding {
 
 impl Encoding {
     /// Reads `Content-Encoding`. As in InfluxDB, anything other than gzip is treated as uncompressed.
-    pub fn of(headers: &HeaderMap) -> Self {
+    pub fn from_headers(headers: &HeaderMap) -> Self {
         match headers.get(CONTENT_ENCODING) {
             Some(value) if value.as_bytes().eq_ignore_ascii_case(b"gzip") => Self::Gzip,
             _ => Self::Identity,
@@ -44,7 +44,7 @@ pub fn content_length(headers: &HeaderMap) -> Option<u64> {
 
 /// Returns whether this is an HTTP/1.0 request without a declared body length. Its body would end with the
 /// connection, and is never read.
-pub fn lacks_length(parts: &http::request::Parts) -> bool {
+pub fn is_length_missing(parts: &http::request::Parts) -> bool {
     parts.version < http::Version::HTTP_11
         && !parts.headers.contains_key(CONTENT_LENGTH)
         && !parts.headers.contains_key(TRANSFER_ENCODING)
@@ -58,21 +58,21 @@ pub struct RequestBody {
 }
 
 /// The part of a body that the handler did not read. It must be discarded to reach the next request.
-pub(super) struct Rest {
+pub(super) struct UnreadBody {
     incoming: Incoming,
 }
 
-impl Rest {
+impl UnreadBody {
     /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
     /// remain, or if the client stalls, possibly to wait for the response.
-    pub async fn skip(mut self, connection: &Connection) -> bool {
-        if self.incoming.size_hint().lower() > BODY_REST_BYTES_MAX {
+    pub async fn drain(mut self, connection: &Connection) -> bool {
+        if self.incoming.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
             return false;
         }
-        connection.skipping_since_ms.set(Some(connection.now_ms()));
+        connection.draining_since_ms.set(Some(connection.now_ms()));
         let mut bytes = 0;
-        let is_over = loop {
-            let next = poll_fn(|cx| match connection.skipping_since_ms.get() {
+        let reached_end = loop {
+            let next = poll_fn(|cx| match connection.draining_since_ms.get() {
                 None => Poll::Ready(Err(())),
                 Some(_) => Pin::new(&mut self.incoming).poll_frame(cx).map(Ok),
             });
@@ -81,19 +81,19 @@ impl Rest {
                 Ok(Some(Ok(frame))) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
                 Ok(Some(Err(_))) | Err(()) => break false,
             }
-            if bytes > BODY_REST_BYTES_MAX {
+            if bytes > BODY_DRAIN_BYTES_MAX {
                 break false;
             }
         };
-        connection.skipping_since_ms.set(None);
-        is_over
+        connection.draining_since_ms.set(None);
+        reached_end
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let rest = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
-        self.connection.unread.set(rest.map(|incoming| Rest { incoming }));
+        self.connection.unread.set(rest.map(|incoming| UnreadBody { incoming }));
     }
 }
 
@@ -135,23 +135,23 @@ impl RequestBody {
 
     /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else one
     /// step.
-    pub fn first_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {
+    pub fn initial_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {
         let length = content_length(headers);
         if let Some(length) = length
             && length > bytes_max
         {
             return Err(Error::TooLarge { bytes_max });
         }
-        Ok(match (Encoding::of(headers), length) {
+        Ok(match (Encoding::from_headers(headers), length) {
             (Encoding::Identity, Some(length)) => length,
             _ => BODY_STEP_BYTES.min(bytes_max),
         })
     }
 
     /// Streams the body without decompressing it. `reservation` holds the memory reserved so far.
-    pub fn pieces(self, bytes_max: u64, reservation: Reservation) -> Pieces {
+    pub fn into_chunks(self, bytes_max: u64, reservation: Reservation) -> BodyChunks {
         self.connection.is_reading_body.set(true);
-        Pieces { body: self, allowance: Allowance { bytes: 0, bytes_max, reservation } }
+        BodyChunks { body: self, budget: BodyBudget { bytes: 0, bytes_max, reservation } }
     }
 
     /// Reads the body to its end. `reservation` holds the memory reserved so far.
@@ -174,7 +174,7 @@ impl RequestBody {
                     Err(error) => Err(error),
                 };
                 // The buffer is complete only if `finished` is `Ok`.
-                buffer = std::mem::replace(inflate.get_mut(), Buffer::spent());
+                buffer = std::mem::replace(inflate.get_mut(), Buffer::placeholder());
                 finished
             }
         };
@@ -184,7 +184,7 @@ impl RequestBody {
     }
 
     async fn frame(&mut self) -> Result<Option<bytes::Bytes>> {
-        self.connection.has_asked_for_body.set(true);
+        self.connection.was_body_polled.set(true);
         while let Some(incoming) = &mut self.incoming {
             match poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await {
                 None => self.incoming = None,
@@ -211,9 +211,9 @@ impl RequestBody {
     async fn inflate_into(&mut self, inflate: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
         let mut is_empty = true;
         while let Some(data) = self.frame().await? {
-            for piece in data.chunks(INFLATE_STEP_BYTES) {
+            for chunk in data.chunks(INFLATE_STEP_BYTES) {
                 is_empty = false;
-                inflate.write_all(piece).map_err(|error| gzip_error(inflate.get_mut(), error))?;
+                inflate.write_all(chunk).map_err(|error| gzip_error(inflate.get_mut(), error))?;
                 // Decompression is CPU-bound, so yield to the core's other tasks.
                 futures_lite::future::yield_now().await;
             }
@@ -224,24 +224,24 @@ impl RequestBody {
 
 /// Returns the buffer's own error if it caused the failure, or else the message of Go's gzip reader.
 fn gzip_error(buffer: &mut Buffer, error: io::Error) -> Error {
-    match buffer.refusal.take() {
-        Some(refusal) => refusal,
+    match buffer.push_error.take() {
+        Some(cause) => cause,
         None if error.kind() == io::ErrorKind::UnexpectedEof => Error::Gzip("unexpected EOF"),
         None => Error::Gzip("gzip: invalid header"),
     }
 }
 
 /// A streamed request body. Dropping it returns its memory to the pool.
-pub struct Pieces {
+pub struct BodyChunks {
     body: RequestBody,
-    allowance: Allowance,
+    budget: BodyBudget,
 }
 
-impl Pieces {
+impl BodyChunks {
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>> {
         let next = match self.body.frame().await {
-            Ok(Some(piece)) => self.allowance.take(piece.len()).map(|()| Some(piece)),
+            Ok(Some(chunk)) => self.budget.charge(chunk.len()).map(|()| Some(chunk)),
             end => end,
         };
         if !matches!(next, Ok(Some(_))) {
@@ -252,32 +252,32 @@ impl Pieces {
 
     /// Returns the number of bytes read so far.
     pub fn bytes(&self) -> u64 {
-        self.allowance.bytes
+        self.budget.bytes
     }
 }
 
 /// Tracks the size of a body against its limit and its reservation.
-struct Allowance {
+struct BodyBudget {
     bytes: u64,
     bytes_max: u64,
     reservation: Reservation,
 }
 
-impl Allowance {
+impl BodyBudget {
     /// Accounts for `count` more bytes, growing the reservation if needed.
-    fn take(&mut self, count: usize) -> Result<()> {
-        let wanted = self.bytes + count as u64;
-        if wanted > self.bytes_max {
+    fn charge(&mut self, count: usize) -> Result<()> {
+        let total = self.bytes + count as u64;
+        if total > self.bytes_max {
             return Err(Error::TooLarge { bytes_max: self.bytes_max });
         }
-        if wanted > self.reservation.bytes() {
-            let missing = wanted - self.reservation.bytes();
+        if total > self.reservation.bytes() {
+            let missing = total - self.reservation.bytes();
             // Rounding up must not reject a body that fits.
             let rest_of_pool = self.reservation.limit() - self.reservation.bytes();
             self.reservation
                 .grow(missing.next_multiple_of(BODY_STEP_BYTES).min(rest_of_pool).max(missing))?;
         }
-        self.bytes = wanted;
+        self.bytes = total;
         Ok(())
     }
 }
@@ -286,34 +286,34 @@ impl Allowance {
 struct Buffer {
     bytes: Vec<u8>,
     /// `None` in a placeholder buffer.
-    allowance: Option<Allowance>,
-    refusal: Option<Error>,
+    budget: Option<BodyBudget>,
+    push_error: Option<Error>,
 }
 
 impl Buffer {
     fn new(bytes_max: u64, reservation: Reservation) -> Self {
         let bytes = Vec::with_capacity(reservation.bytes() as usize);
-        Self { bytes, allowance: Some(Allowance { bytes: 0, bytes_max, reservation }), refusal: None }
+        Self { bytes, budget: Some(BodyBudget { bytes: 0, bytes_max, reservation }), push_error: None }
     }
 
-    fn spent() -> Self {
-        Self { bytes: Vec::new(), allowance: None, refusal: None }
+    fn placeholder() -> Self {
+        Self { bytes: Vec::new(), budget: None, push_error: None }
     }
 
     fn push(&mut self, data: &[u8]) -> Result<()> {
         let wanted = (self.bytes.len() + data.len()) as u64;
-        let allowance = self.allowance.as_mut().ok_or(Error::PoolFull { wanted, limit: 0 })?;
-        allowance.take(data.len())?;
+        let budget = self.budget.as_mut().ok_or(Error::PoolFull { wanted, limit: 0 })?;
+        budget.charge(data.len())?;
         if self.bytes.capacity() < wanted as usize {
-            self.bytes.reserve_exact(allowance.reservation.bytes() as usize - self.bytes.len());
+            self.bytes.reserve_exact(budget.reservation.bytes() as usize - self.bytes.len());
         }
         self.bytes.extend_from_slice(data);
         Ok(())
     }
 
     fn into_body(self) -> Result<Body> {
-        let allowance = self.allowance.ok_or(Error::PoolFull { wanted: 0, limit: 0 })?;
-        Ok(Body { bytes: self.bytes, reservation: allowance.reservation })
+        let budget = self.budget.ok_or(Error::PoolFull { wanted: 0, limit: 0 })?;
+        Ok(Body { bytes: self.bytes, reservation: budget.reservation })
     }
 }
 
@@ -321,8 +321,8 @@ impl Write for Buffer {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         match self.push(data) {
             Ok(()) => Ok(data.len()),
-            Err(refusal) => {
-                self.refusal = Some(refusal);
+            Err(error) => {
+                self.push_error = Some(error);
                 Err(io::Error::other("body buffer limit reached"))
             }
         }

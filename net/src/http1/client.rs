@@ -16,7 +16,7 @@ use super::io::HyperIo;
 use crate::socket::BoxStream;
 
 /// Maximum size of a response body. A longer one is an error.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// A client connection.
 pub struct Client {
@@ -32,12 +32,12 @@ impl Client {
 
     /// Sends a request and reads the response. The connection is unusable after an error or if the future is
     /// dropped early.
-    pub async fn ask(&mut self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
+    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
         let Self { sender, connection } = self;
         let exchange = async {
-            let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-            let status = answer.status();
-            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let response = sender.send_request(request).await.map_err(io::Error::other)?;
+            let status = response.status();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             Ok((status, body.map_err(io::Error::other)?.to_bytes()))
         };
         let mut exchange = pin!(exchange);
@@ -49,7 +49,7 @@ impl Client {
             }
             match exchange.as_mut().poll(cx) {
                 Poll::Pending if !is_open => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
-                answer => answer,
+                response => response,
             }
         })
         .await

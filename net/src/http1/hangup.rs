@@ -116,7 +116,7 @@ impl Hangup {
     }
 
     /// Returns whether the current request should be dropped now.
-    pub fn cancels(&self) -> bool {
+    pub fn should_cancel(&self) -> bool {
         self.is_gone() && self.watch.get().is_some()
     }
 

@@ -18,7 +18,7 @@ use super::request_target::{Overflow, RequestLine};
 use crate::socket::Stream;
 
 /// Maximum bytes zeroed for one `poll_read` call.
-const LENT_BYTES_MAX: usize = 8 << 10;
+const ZEROED_BYTES_MAX: usize = 8 << 10;
 
 pub(super) struct HyperIo<S> {
     stream: S,
@@ -28,7 +28,7 @@ pub(super) struct HyperIo<S> {
     connection: Option<Rc<Connection>>,
     request_line: RequestLine,
     /// Bytes already read, which hyper receives before any others.
-    held: VecDeque<u8>,
+    buffered: VecDeque<u8>,
     /// A byte that was read while watching for a hang-up. It follows `buffered`.
     peeked: Option<u8>,
     /// How many bytes of the next response have been sent already, as probes.
@@ -42,8 +42,16 @@ impl<S: Stream> HyperIo<S> {
 
     /// Wraps an outgoing connection.
     pub(super) fn outgoing(stream: S) -> Self {
-        let (request_line, held) = Default::default();
-        Self { stream, is_waiting: false, connection: None, request_line, held, peeked: None, sent_early: 0 }
+        let (request_line, buffered) = Default::default();
+        Self {
+            stream,
+            is_waiting: false,
+            connection: None,
+            request_line,
+            buffered,
+            peeked: None,
+            sent_early: 0,
+        }
     }
 
     pub(super) fn into_stream(self) -> S {
@@ -132,17 +140,17 @@ impl<S: Stream> HyperIo<S> {
     }
 
     /// Records a read. Returns replacement bytes for hyper if the request line was rewritten.
-    fn note(&mut self, read: &[u8]) -> Option<Vec<u8>> {
+    fn on_read(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let connection = self.connection.as_ref()?;
-        let encoded = self.request_line.encoded(read, connection.awaits_request(), &connection.table.pool);
-        connection.note_read(read.len());
+        let encoded = self.request_line.encode(read, connection.awaits_request(), &connection.table.pool);
+        connection.record_read(read.len());
         encoded
     }
 
     /// Moves as many buffered bytes as fit into `memory`, and returns their count.
-    fn give_held(&mut self, memory: &mut [MaybeUninit<u8>]) -> usize {
-        let count = memory.len().min(self.held.len());
-        for (slot, byte) in memory.iter_mut().zip(self.held.drain(..count)) {
+    fn read_buffered(&mut self, memory: &mut [MaybeUninit<u8>]) -> usize {
+        let count = memory.len().min(self.buffered.len());
+        for (slot, byte) in memory.iter_mut().zip(self.buffered.drain(..count)) {
             slot.write(byte);
         }
         count
@@ -157,13 +165,13 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
     ) -> Poll<std::io::Result<()>> {
         // SAFETY: the memory is only written to, never de-initialized.
         let memory = unsafe { cursor.as_mut() };
-        if !self.held.is_empty() {
-            let count = self.give_held(memory);
+        if !self.buffered.is_empty() {
+            let count = self.read_buffered(memory);
             // SAFETY: `count` bytes were just initialized.
             unsafe { cursor.advance(count) };
             return Poll::Ready(Ok(()));
         }
-        let there = match self.peeked.take_if(|_| !memory.is_empty()) {
+        let immediate = match self.peeked.take_if(|_| !memory.is_empty()) {
             Some(byte) => {
                 memory[0].write(byte);
                 Some(Ok(1))
@@ -171,31 +179,31 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
             None if self.is_waiting => None,
             None => self.stream.read_now(memory),
         };
-        let (mut count, most) = match there {
+        let (mut count, capacity) = match immediate {
             Some(count) => (count?, memory.len()),
             None => {
-                let lent = memory.len().min(LENT_BYTES_MAX);
-                let memory = &mut memory[..lent];
+                let zeroed_len = memory.len().min(ZEROED_BYTES_MAX);
+                let memory = &mut memory[..zeroed_len];
                 memory.fill(MaybeUninit::new(0));
                 // SAFETY: every byte was just initialized.
                 let buffer = unsafe { &mut *(std::ptr::from_mut(memory) as *mut [u8]) };
                 self.is_waiting = true;
                 let count = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
                 self.is_waiting = false;
-                (count, lent)
+                (count, zeroed_len)
             }
         };
-        assert!(count <= most, "BUG: a stream read more than the buffer holds");
+        assert!(count <= capacity, "BUG: a stream read more than the buffer holds");
         // SAFETY: `count` bytes were initialized, either above or by `read_now`.
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
-        if let Some(encoded) = self.note(read).filter(|_| count > 0) {
+        if let Some(encoded) = self.on_read(read).filter(|_| count > 0) {
             if encoded.is_empty() {
                 // All of it was diverted, and hyper would take an empty read for the end of the input.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.held = encoded.into();
-            count = self.give_held(memory);
+            self.buffered = encoded.into();
+            count = self.read_buffered(memory);
         }
         // SAFETY: the first `count` bytes are initialized.
         unsafe { cursor.advance(count) };
@@ -204,10 +212,10 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
 }
 
 impl<S: Stream> HyperIo<S> {
-    fn noted(&self, written: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
+    fn on_write(&self, written: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
         match (&self.connection, &written) {
-            (Some(connection), Poll::Ready(Ok(count))) => connection.note_written(*count),
-            (Some(connection), Poll::Pending) => connection.note_write_blocked(),
+            (Some(connection), Poll::Ready(Ok(count))) => connection.record_write(*count),
+            (Some(connection), Poll::Pending) => connection.record_write_blocked(),
             (_, Poll::Ready(Err(_))) | (None, _) => {}
         }
         written
@@ -224,7 +232,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
         };
-        self.noted(written)
+        self.on_write(written)
     }
 
     fn poll_write_vectored(
@@ -236,7 +244,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write_vectored(cx, buffers),
         };
-        self.noted(written)
+        self.on_write(written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {

@@ -41,10 +41,10 @@ use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
 
-pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
+pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
 pub use request_target::query;
-pub use response::{Answer, ChunkSender, answer_length};
+pub use response::{ChunkSender, ResponseBody, response_length};
 
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]
@@ -71,11 +71,11 @@ struct Connection {
     /// A handler is waiting for body bytes.
     is_reading_body: Cell<bool>,
     /// The part of the last request's body that its handler did not read.
-    unread: Cell<Option<body::Rest>>,
+    unread: Cell<Option<body::UnreadBody>>,
     /// The handler polled the body, so a client that expects `100 Continue` will send it.
-    has_asked_for_body: Cell<bool>,
+    was_body_polled: Cell<bool>,
     /// When draining of a rejected body began. Setting this to `None` stops the draining.
-    skipping_since_ms: Cell<Option<u64>>,
+    draining_since_ms: Cell<Option<u64>>,
     /// When the connection began to linger, discarding input after its last response.
     lingering_since_ms: Cell<Option<u64>>,
     /// The socket's send buffer is full.
@@ -83,7 +83,7 @@ struct Connection {
     last_read_ms: Cell<u64>,
     last_write_ms: Cell<u64>,
     hangup: hangup::Hangup,
-    verdict: Cell<Verdict>,
+    state: Cell<ConnectionState>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -91,7 +91,7 @@ struct Connection {
 const LINGER_READ_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum ConnectionState {
     Serve,
     /// Finish the current request, then close.
     Finish,
@@ -117,19 +117,19 @@ impl Connections {
     /// second.
     pub fn tick(&self) -> usize {
         let now_ms = (self.0.clock)();
-        let mut quiet = 0;
+        let mut idle = 0;
         for connection in self.0.open.borrow().values() {
             if let Some(phase) = connection.expired(now_ms) {
                 self.0.count(|stats| stats.connections_timed_out += 1);
-                connection.judge(Verdict::Expired(phase));
+                connection.set_state(ConnectionState::Expired(phase));
             }
-            connection.stop_skipping(now_ms);
+            connection.stop_stalled_drain(now_ms);
             if connection.hangup.tick() {
                 connection.wake();
             }
-            quiet += usize::from(connection.is_quiet(now_ms));
+            idle += usize::from(connection.is_idle(now_ms));
         }
-        quiet
+        idle
     }
 
     /// Starts a graceful shutdown: each connection closes after its current request, and new ones after their
@@ -137,7 +137,7 @@ impl Connections {
     pub fn finish(&self) {
         self.0.is_stopping.set(true);
         for connection in self.0.open.borrow().values() {
-            connection.judge(Verdict::Finish);
+            connection.set_state(ConnectionState::Finish);
         }
     }
 
@@ -148,16 +148,16 @@ impl Connections {
     where
         S: Stream,
         H: Fn(Peer, Request<RequestBody>) -> F,
-        F: Future<Output = Response<Answer>>,
+        F: Future<Output = Response<ResponseBody>>,
     {
         let entry = Entry::new(&self.0);
         let connection = &entry.connection;
         let peer = stream.peer();
         let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
         let service = service_fn(|request: Request<Incoming>| {
-            let active = Active::new(connection);
+            let active = ActiveRequest::new(connection);
             let version = request.version();
-            let waits = request.headers().contains_key(EXPECT);
+            let expects_continue = request.headers().contains_key(EXPECT);
             let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
             let overflow = io.borrow_mut().take_overflow().transpose();
             let handling = overflow.map(|overflow| {
@@ -169,17 +169,17 @@ impl Connections {
                 // Nobody receives the response to a cancelled request. It only lets hyper go on to the next
                 // one.
                 let cancelled = poll_fn(|_| match active.is_cancelled() {
-                    true => Poll::Ready(Response::new(Answer::empty())),
+                    true => Poll::Ready(Response::new(ResponseBody::empty())),
                     false => Poll::Pending,
                 });
-                let mut answer = match handling {
-                    Ok((answer, _reservation)) => futures_lite::future::or(answer, cancelled).await,
+                let mut response = match handling {
+                    Ok((response, _reservation)) => futures_lite::future::or(response, cancelled).await,
                     Err(error) => reject_url(&error),
                 };
-                if !connection.skip_rest(waits).await {
-                    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                if !connection.drain_unread_body(expects_continue).await {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(answer.map(|answer| answer.start(active, version)))
+                Ok::<_, Infallible>(response.map(|response| response.start(active, version)))
             }
         });
         let mut served = Builder::new()
@@ -191,13 +191,13 @@ impl Connections {
             // `pipeline_flush` stays off because it delays responses while input is unread, including the
             // error response about that input.
             .serve_connection(io::Shared(&io), service);
-        let mut is_told = false;
-        let ended = poll_fn(|cx| {
-            connection.remember(cx.waker());
-            match connection.verdict.get() {
-                Verdict::Expired(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
-                Verdict::Finish if !is_told => {
-                    is_told = true;
+        let mut is_shutting_down = false;
+        let result = poll_fn(|cx| {
+            connection.register_waker(cx.waker());
+            match connection.state.get() {
+                ConnectionState::Expired(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
+                ConnectionState::Finish if !is_shutting_down => {
+                    is_shutting_down = true;
                     Pin::new(&mut served).graceful_shutdown();
                 }
                 _ => {}
@@ -211,22 +211,22 @@ impl Connections {
         .await;
         drop(served);
         // Malformed HTTP also gets an error response, which the peer must be able to read.
-        if connection.lingering_since_ms.get().is_some() || matches!(ended, Err(Error::Protocol(_))) {
+        if connection.lingering_since_ms.get().is_some() || matches!(result, Err(Error::Protocol(_))) {
             connection.linger(io.into_inner().into_stream()).await;
         }
-        ended
+        result
     }
 }
 
 /// Returns the response to a URL that is too long, or that finds the pool full.
-fn reject_url(error: &Error) -> Response<Answer> {
+fn reject_url(error: &Error) -> Response<ResponseBody> {
     let (status, text) = match error {
         Error::PoolFull { .. } => {
             (StatusCode::SERVICE_UNAVAILABLE, "not enough memory for a long URL; retry later\n")
         }
         _ => (StatusCode::URI_TOO_LONG, "the URL is too long: send the parameters in the body of a POST\n"),
     };
-    let mut response = Response::new(Answer::whole(text));
+    let mut response = Response::new(ResponseBody::full(text));
     *response.status_mut() = status;
     if status.is_server_error() {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(1));
@@ -257,14 +257,18 @@ impl Entry {
             head_since_ms: Cell::new(None),
             is_reading_body: Cell::new(false),
             unread: Cell::default(),
-            has_asked_for_body: Cell::new(false),
-            skipping_since_ms: Cell::new(None),
+            was_body_polled: Cell::new(false),
+            draining_since_ms: Cell::new(None),
             lingering_since_ms: Cell::new(None),
             is_write_blocked: Cell::new(false),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
             hangup: hangup::Hangup::default(),
-            verdict: Cell::new(if table.is_stopping.get() { Verdict::Finish } else { Verdict::Serve }),
+            state: Cell::new(if table.is_stopping.get() {
+                ConnectionState::Finish
+            } else {
+                ConnectionState::Serve
+            }),
             waker: RefCell::default(),
         });
         let number = table.next.replace(table.next.get() + 1);
@@ -281,22 +285,22 @@ impl Drop for Entry {
 }
 
 /// Guard that lives from a request's head to the last byte of its response.
-struct Active(Rc<Connection>);
+struct ActiveRequest(Rc<Connection>);
 
-impl Active {
+impl ActiveRequest {
     fn new(connection: &Rc<Connection>) -> Self {
         connection.requests_active.set(connection.requests_active.get() + 1);
         connection.head_since_ms.set(None);
-        connection.has_asked_for_body.set(false);
+        connection.was_body_polled.set(false);
         Self(Rc::clone(connection))
     }
 
     fn is_cancelled(&self) -> bool {
-        self.0.hangup.cancels()
+        self.0.hangup.should_cancel()
     }
 }
 
-impl Drop for Active {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
         self.0.requests_active.set(self.0.requests_active.get() - 1);
         self.0.last_read_ms.set(self.0.now_ms());
@@ -309,24 +313,24 @@ impl Connection {
         (self.table.clock)()
     }
 
-    fn remember(&self, waker: &Waker) {
+    fn register_waker(&self, waker: &Waker) {
         let mut slot = self.waker.borrow_mut();
         if !slot.as_ref().is_some_and(|old| old.will_wake(waker)) {
             *slot = Some(waker.clone());
         }
     }
 
-    fn judge(&self, verdict: Verdict) {
-        self.verdict.set(verdict);
+    fn set_state(&self, state: ConnectionState) {
+        self.state.set(state);
         self.wake();
     }
 
     /// Stops draining a rejected body if the client has stalled.
-    fn stop_skipping(&self, now_ms: u64) {
-        let Some(since_ms) = self.skipping_since_ms.get() else { return };
+    fn stop_stalled_drain(&self, now_ms: u64) {
+        let Some(since_ms) = self.draining_since_ms.get() else { return };
         let silent_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
-        if silent_ms > limits::BODY_REST_SILENCE_MAX.as_millis() as u64 {
-            self.skipping_since_ms.set(None);
+        if silent_ms > limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 {
+            self.draining_since_ms.set(None);
             self.wake();
         }
     }
@@ -345,10 +349,10 @@ impl Connection {
 
     /// Discards the unread part of the body, and returns whether the connection can be reused. If
     /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
-    async fn skip_rest(&self, waits: bool) -> bool {
+    async fn drain_unread_body(&self, expects_continue: bool) -> bool {
         let Some(rest) = self.unread.take() else { return true };
-        let will_come = !waits || self.has_asked_for_body.get();
-        if will_come && rest.skip(self).await {
+        let is_body_expected = !expects_continue || self.was_body_polled.get();
+        if is_body_expected && rest.drain(self).await {
             return true;
         }
         self.lingering_since_ms.set(Some(self.now_ms()));
@@ -358,16 +362,16 @@ impl Connection {
     /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
     async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
         self.lingering_since_ms.set(Some(self.now_ms()));
-        let mut dropped = vec![0; LINGER_READ_BYTES];
+        let mut scratch = vec![0; LINGER_READ_BYTES];
         let mut reading = pin!(async {
-            while stream.read(&mut dropped).await.is_ok_and(|count| count > 0) {
+            while stream.read(&mut scratch).await.is_ok_and(|count| count > 0) {
                 futures_lite::future::yield_now().await;
             }
         });
         poll_fn(|cx| {
-            self.remember(cx.waker());
-            match self.verdict.get() {
-                Verdict::Expired(_) => Poll::Ready(()),
+            self.register_waker(cx.waker());
+            match self.state.get() {
+                ConnectionState::Expired(_) => Poll::Ready(()),
                 _ => reading.as_mut().poll(cx),
             }
         })
@@ -376,34 +380,34 @@ impl Connection {
 
     /// Returns the phase that has timed out, if any.
     fn expired(&self, now_ms: u64) -> Option<&'static str> {
-        let silent = |since_ms: u64, most: std::time::Duration| {
-            now_ms.saturating_sub(since_ms) > most.as_millis() as u64
+        let has_elapsed = |since_ms: u64, timeout: std::time::Duration| {
+            now_ms.saturating_sub(since_ms) > timeout.as_millis() as u64
         };
         if self.requests_active.get() == 0
             && let Some(since_ms) = self.lingering_since_ms.get()
         {
-            return silent(since_ms, limits::LINGER_MAX).then_some("discarding a rejected request body");
+            return has_elapsed(since_ms, limits::LINGER_MAX).then_some("discarding a rejected request body");
         }
-        if self.is_write_blocked.get() && silent(self.last_write_ms.get(), limits::WRITE_SILENCE_TIMEOUT) {
+        if self.is_write_blocked.get() && has_elapsed(self.last_write_ms.get(), limits::WRITE_STALL_TIMEOUT) {
             return Some("writing the response");
         }
         if self.requests_active.get() > 0 {
-            let is_late =
-                self.is_reading_body.get() && silent(self.last_read_ms.get(), limits::BODY_SILENCE_TIMEOUT);
-            return is_late.then_some("reading the request body");
+            let is_timed_out =
+                self.is_reading_body.get() && has_elapsed(self.last_read_ms.get(), limits::BODY_READ_TIMEOUT);
+            return is_timed_out.then_some("reading the request body");
         }
         if let Some(since_ms) = self.head_since_ms.get() {
-            return silent(since_ms, limits::HEAD_TIMEOUT).then_some("reading the request headers");
+            return has_elapsed(since_ms, limits::HEAD_TIMEOUT).then_some("reading the request headers");
         }
-        silent(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
+        has_elapsed(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
     }
 
-    fn is_quiet(&self, now_ms: u64) -> bool {
+    fn is_idle(&self, now_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.last_read_ms.get());
-        self.requests_active.get() == 0 && silent_ms >= limits::QUIET_AFTER.as_millis() as u64
+        self.requests_active.get() == 0 && silent_ms >= limits::IDLE_AFTER.as_millis() as u64
     }
 
-    fn note_read(&self, count: usize) {
+    fn record_read(&self, count: usize) {
         let now_ms = self.now_ms();
         self.last_read_ms.set(now_ms);
         if self.requests_active.get() == 0 && count > 0 && self.head_since_ms.get().is_none() {
@@ -412,14 +416,14 @@ impl Connection {
         self.table.count(|stats| stats.bytes_read += count as u64);
     }
 
-    fn note_written(&self, count: usize) {
+    fn record_write(&self, count: usize) {
         self.is_write_blocked.set(false);
         self.hangup.output_written();
         self.last_write_ms.set(self.now_ms());
         self.table.count(|stats| stats.bytes_written += count as u64);
     }
 
-    fn note_write_blocked(&self) {
+    fn record_write_blocked(&self) {
         if !self.is_write_blocked.replace(true) {
             self.last_write_ms.set(self.now_ms());
         }

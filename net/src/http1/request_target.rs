@@ -78,13 +78,13 @@ impl RequestLine {
     /// Scans the next bytes, which may start a request if `may_begin` is set. Returns replacement bytes
     /// (possibly empty) for hyper, or `None` to pass the input unchanged. An overflow is reserved from
     /// `pool`.
-    pub fn encoded(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
+    pub fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {
                 return None;
             }
             let end = bytes.iter().take(REQUEST_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
-            if end.is_some_and(|end| !bytes[..end].iter().any(|byte| is_strange(*byte))) {
+            if end.is_some_and(|end| !bytes[..end].iter().any(|byte| needs_encoding(*byte))) {
                 return None;
             }
             (self.part, self.passed) = (Some(Part::Method), 0);
@@ -136,13 +136,13 @@ fn begins_request(bytes: &[u8]) -> bool {
         && matches!(&bytes[method..], [] | [b' '] | [b' ', b'/' | b'h', ..])
 }
 
-fn is_strange(byte: u8) -> bool {
+fn needs_encoding(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | 0x80..)
 }
 
 fn put_encoded(out: &mut Vec<u8>, byte: u8) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    match is_strange(byte) {
+    match needs_encoding(byte) {
         true => out.extend([b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]),
         false => out.push(byte),
     }
@@ -157,14 +157,14 @@ mod tests {
         let mut line = RequestLine::default();
         let mut got = Vec::new();
         for (at, read) in reads.iter().enumerate() {
-            let encoded = line.encoded(read.as_bytes(), at == 0, &Pool::new(0));
+            let encoded = line.encode(read.as_bytes(), at == 0, &Pool::new(0));
             got.extend(encoded.unwrap_or_else(|| read.as_bytes().to_vec()));
         }
         assert_eq!(String::from_utf8(got).unwrap(), want);
     }
 
     #[test]
-    fn an_address_is_encoded_and_nothing_else() {
+    fn only_the_url_is_percent_encoded() {
         check(
             &["GET /q?q=\"a\"<é>#%41 HTTP/1.1\r\nX: \"<é>#\r\n\r\n\"#\n"],
             "GET /q?q=%22a%22%3C%C3%A9%3E%23%41 HTTP/1.1\r\nX: \"<é>#\r\n\r\n\"#\n",

@@ -12,7 +12,7 @@ use futures_lite::Stream;
 use http::Version;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::Active;
+use super::ActiveRequest;
 use super::hangup::Withholding;
 
 /// Buffered responses larger than this are compressed incrementally as they are sent.
@@ -21,21 +21,21 @@ const GZIP_STEP_BYTES: usize = 64 << 10;
 pub(super) type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
 
 /// The body of a response.
-pub struct Answer {
+pub struct ResponseBody {
     kind: Kind,
     /// Marks the request as finished when the body is dropped.
-    active: Option<Active>,
+    active: Option<ActiveRequest>,
 }
 
 enum Kind {
-    Whole(Option<Bytes>),
+    Full(Option<Bytes>),
     Chunks(Chunks),
 }
 
 /// Returns the length of a buffered body, or `None` for a streamed one.
-pub fn answer_length(answer: &Answer) -> Option<u64> {
-    match &answer.kind {
-        Kind::Whole(bytes) => Some(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+pub fn response_length(body: &ResponseBody) -> Option<u64> {
+    match &body.kind {
+        Kind::Full(bytes) => Some(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
         Kind::Chunks(_) => None,
     }
 }
@@ -50,8 +50,8 @@ impl ChunkSender {
     }
 
     /// Aborts the response by closing the connection, so that the peer cannot mistake it for complete.
-    pub async fn fail(&self, why: &str) {
-        let _ = self.0.send_async(Err(io::Error::other(why.to_owned()))).await;
+    pub async fn fail(&self, reason: &str) {
+        let _ = self.0.send_async(Err(io::Error::other(reason.to_owned()))).await;
     }
 
     /// Returns whether the connection is closed.
@@ -60,14 +60,14 @@ impl ChunkSender {
     }
 }
 
-impl Answer {
+impl ResponseBody {
     pub fn empty() -> Self {
-        Self { kind: Kind::Whole(None), active: None }
+        Self { kind: Kind::Full(None), active: None }
     }
 
-    pub fn whole(bytes: impl Into<Bytes>) -> Self {
+    pub fn full(bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
-        Self { kind: Kind::Whole((!bytes.is_empty()).then_some(bytes)), active: None }
+        Self { kind: Kind::Full((!bytes.is_empty()).then_some(bytes)), active: None }
     }
 
     /// Creates a streamed body. An error from the stream closes the connection.
@@ -82,24 +82,24 @@ impl Answer {
     }
 
     pub fn is_empty(&self) -> bool {
-        matches!(self.kind, Kind::Whole(None))
+        matches!(self.kind, Kind::Full(None))
     }
 
     /// Compresses the body with gzip. An empty body stays empty.
     pub fn gzip(self) -> Self {
         let kind = match self.kind {
-            Kind::Whole(None) => Kind::Whole(None),
-            Kind::Whole(Some(bytes)) if bytes.len() <= GZIP_STEP_BYTES => {
+            Kind::Full(None) => Kind::Full(None),
+            Kind::Full(Some(bytes)) if bytes.len() <= GZIP_STEP_BYTES => {
                 let mut encoder =
                     GzEncoder::new(Vec::with_capacity(bytes.len() / 4 + 64), Compression::fast());
                 let compressed = encoder.write_all(&bytes).and_then(|()| encoder.finish());
-                Kind::Whole(Some(compressed.expect("writing to memory cannot fail").into()))
+                Kind::Full(Some(compressed.expect("writing to memory cannot fail").into()))
             }
-            Kind::Whole(Some(bytes)) => {
-                let pieces = (0..bytes.len()).step_by(GZIP_STEP_BYTES);
-                let pieces: Vec<_> =
-                    pieces.map(|at| Ok(bytes.slice(at..(at + GZIP_STEP_BYTES).min(bytes.len())))).collect();
-                Kind::Chunks(Box::pin(Gzip::new(Box::pin(futures_lite::stream::iter(pieces)), false)))
+            Kind::Full(Some(bytes)) => {
+                let slices = (0..bytes.len()).step_by(GZIP_STEP_BYTES);
+                let slices: Vec<_> =
+                    slices.map(|at| Ok(bytes.slice(at..(at + GZIP_STEP_BYTES).min(bytes.len())))).collect();
+                Kind::Chunks(Box::pin(Gzip::new(Box::pin(futures_lite::stream::iter(slices)), false)))
             }
             Kind::Chunks(chunks) => Kind::Chunks(Box::pin(Gzip::new(chunks, true))),
         };
@@ -107,7 +107,7 @@ impl Answer {
     }
 
     /// Makes this the response to the `active` request. HTTP/1.0 has no chunked encoding.
-    pub(super) fn start(self, active: Active, version: Version) -> Self {
+    pub(super) fn start(self, active: ActiveRequest, version: Version) -> Self {
         let is_chunked = matches!(self.kind, Kind::Chunks(_)) && version != Version::HTTP_10;
         active.0.hangup.response_started(is_chunked);
         let kind = match self.kind {
@@ -120,14 +120,14 @@ impl Answer {
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let is_cancelled = self.active.as_ref().is_some_and(Active::is_cancelled);
+        let is_cancelled = self.active.as_ref().is_some_and(ActiveRequest::is_cancelled);
         let chunk = match &mut self.kind {
-            Kind::Whole(bytes) => bytes.take().map(Ok),
+            Kind::Full(bytes) => bytes.take().map(Ok),
             Kind::Chunks(_) if is_cancelled => None,
             Kind::Chunks(chunks) => ready!(chunks.as_mut().poll_next(cx)),
         };
@@ -135,12 +135,12 @@ impl Body for Answer {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.kind, Kind::Whole(None))
+        matches!(self.kind, Kind::Full(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.kind {
-            Kind::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Kind::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
             Kind::Chunks(_) => SizeHint::default(),
         }
     }

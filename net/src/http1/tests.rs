@@ -11,17 +11,17 @@ use super::*;
 use crate::socket::sim::{Faults, pair};
 
 /// Responds with the body's length and first bytes, or with the error.
-async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<Answer> {
+async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let collected = async {
-        let first = RequestBody::first_reservation(&head.headers, bytes_max)?;
+        let first = RequestBody::initial_reservation(&head.headers, bytes_max)?;
         let reservation = pool.reserve(first).await?;
-        body.collect(Encoding::of(&head.headers), bytes_max, reservation).await
+        body.collect(Encoding::from_headers(&head.headers), bytes_max, reservation).await
     };
     match collected.await {
         Ok(body) => {
             let text = format!("{} {}", body.len(), String::from_utf8_lossy(&body[..body.len().min(20)]));
-            Response::new(Answer::whole(text))
+            Response::new(ResponseBody::full(text))
         }
         Err(error) => {
             let status = match error {
@@ -29,9 +29,9 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
                 Error::PoolFull { .. } => StatusCode::SERVICE_UNAVAILABLE,
                 _ => StatusCode::BAD_REQUEST,
             };
-            let mut answer = Response::new(Answer::whole(error.to_string()));
-            *answer.status_mut() = status;
-            answer
+            let mut response = Response::new(ResponseBody::full(error.to_string()));
+            *response.status_mut() = status;
+            response
         }
     }
 }
@@ -39,22 +39,22 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
 /// Sends `bytes` and returns everything that the server sends back.
 fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String {
     block_on(async {
-        let (mut client, server) = pair(seed, Faults { piece_bytes_max: 4096, ..Faults::default() });
+        let (mut client, server) = pair(seed, Faults { chunk_bytes_max: 4096, ..Faults::default() });
         let connections = Connections::new(Pool::new(0), || 0);
         let pool = Pool::new(pool_bytes);
         let serve = connections.serve(server, |_, request| echo(pool.clone(), bytes_max, request));
         let mut got = Vec::new();
-        let talk = async {
+        let client_task = async {
             let _ = client.write_all(bytes).await;
-            let mut piece = [0; 1024];
-            while let Ok(count) = client.read(&mut piece).await {
+            let mut buffer = [0; 1024];
+            while let Ok(count) = client.read(&mut buffer).await {
                 if count == 0 {
                     break;
                 }
-                got.extend_from_slice(&piece[..count]);
+                got.extend_from_slice(&buffer[..count]);
             }
         };
-        zip(serve, talk).await.0.ok();
+        zip(serve, client_task).await.0.ok();
         assert_eq!(pool.used(), 0, "all reserved bytes are released");
         String::from_utf8(got).unwrap()
     })
@@ -82,7 +82,7 @@ fn check(bytes_max: u64, request: &[u8], want_status: &str, want_body: &str) {
 }
 
 #[test]
-fn bodies_of_every_framing_arrive_whole() {
+fn bodies_arrive_intact_with_every_framing() {
     check(1 << 20, &post("Content-Length: 5\r\n", b"hello"), "200 OK", "5 hello");
     check(1 << 20, &post("Content-Length: 0\r\n", b""), "200 OK", "0 ");
     let chunked = post("Transfer-Encoding: chunked\r\n", b"3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n");
@@ -93,7 +93,7 @@ fn bodies_of_every_framing_arrive_whole() {
 }
 
 #[test]
-fn a_body_over_its_limit_is_refused_compressed_or_not() {
+fn oversized_body_is_rejected_compressed_or_not() {
     check(4, &post("Content-Length: 5\r\n", b"hello"), "413 Payload Too Large", "body of more than 4 bytes");
     let chunked = post("Transfer-Encoding: chunked\r\n", b"5\r\nhello\r\n0\r\n\r\n");
     check(4, &chunked, "413 Payload Too Large", "body of more than 4 bytes");
@@ -103,17 +103,17 @@ fn a_body_over_its_limit_is_refused_compressed_or_not() {
 }
 
 #[test]
-fn broken_gzip_is_told_in_the_known_words() {
-    let cut = &gzip(b"hello hello hello")[..15];
-    let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", cut.len());
-    check(1 << 20, &post(&headers, cut), "400 Bad Request", "unexpected EOF");
+fn invalid_gzip_returns_go_error_messages() {
+    let truncated = &gzip(b"hello hello hello")[..15];
+    let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", truncated.len());
+    check(1 << 20, &post(&headers, truncated), "400 Bad Request", "unexpected EOF");
     let junk = b"this is no gzip at all";
     let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", junk.len());
     check(1 << 20, &post(&headers, junk), "400 Bad Request", "gzip: invalid header");
 }
 
 #[test]
-fn a_body_larger_than_the_pool_is_too_large_and_one_that_just_fits_is_not() {
+fn body_size_is_limited_by_the_pool_size() {
     let pool_bytes = (2 << 20) + 5;
     for (length, status) in [(pool_bytes, 200), (pool_bytes + 1, 413)] {
         let compressed = gzip(&vec![b'y'; length]);
@@ -130,49 +130,49 @@ fn expect_100_continue_is_answered_before_the_body() {
 }
 
 /// Rejects every request without reading its body.
-async fn refuse(_: Peer, _: Request<RequestBody>) -> Response<Answer> {
-    let mut answer = Response::new(Answer::whole("no"));
-    *answer.status_mut() = StatusCode::NOT_FOUND;
-    answer
+async fn reject(_: Peer, _: Request<RequestBody>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::full("no"));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
 }
 
-async fn read_answer(client: &mut crate::socket::sim::Pipe) -> String {
+async fn read_response(client: &mut crate::socket::sim::Pipe) -> String {
     let mut got = Vec::new();
-    let mut piece = [0; 512];
+    let mut buffer = [0; 512];
     while !got.ends_with(b"\r\n\r\nno") {
-        let count = client.read(&mut piece).await.unwrap();
+        let count = client.read(&mut buffer).await.unwrap();
         assert!(count > 0, "closed after {:?}", String::from_utf8_lossy(&got));
-        got.extend_from_slice(&piece[..count]);
+        got.extend_from_slice(&buffer[..count]);
     }
     String::from_utf8(got).unwrap()
 }
 
 #[test]
-fn a_refused_body_is_out_of_the_way_of_the_next_request() {
+fn short_rejected_body_keeps_the_connection_open() {
     for seed in 0..20 {
         block_on(async {
             let (mut client, server) = pair(seed, Faults::default());
             let connections = Connections::new(Pool::new(0), || 0);
-            let talk = async {
-                let lengths = [5, limits::BODY_REST_BYTES_MAX as usize];
+            let client_task = async {
+                let lengths = [5, limits::BODY_DRAIN_BYTES_MAX as usize];
                 for length in lengths {
                     let head = format!("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
                     client.write_all(head.as_bytes()).await.unwrap();
                     futures_lite::future::yield_now().await;
                     client.write_all(&vec![b'x'; length]).await.unwrap();
-                    let got = read_answer(&mut client).await;
+                    let got = read_response(&mut client).await;
                     assert!(!got.to_lowercase().contains("connection:"), "seed {seed}: {got}");
                 }
                 client.close().await.unwrap();
             };
-            zip(connections.serve(server, refuse), talk).await.0.unwrap();
+            zip(connections.serve(server, reject), client_task).await.0.unwrap();
         });
     }
 }
 
 #[test]
-fn the_answer_to_a_long_refused_body_says_that_the_connection_closes_and_can_be_read() {
-    let length = limits::BODY_REST_BYTES_MAX as usize + 1;
+fn long_rejected_body_closes_after_the_response() {
+    let length = limits::BODY_DRAIN_BYTES_MAX as usize + 1;
     for head in [
         format!("Content-Length: {length}\r\n\r\n"),
         format!("Transfer-Encoding: chunked\r\n\r\n{length:x}\r\n"),
@@ -181,29 +181,29 @@ fn the_answer_to_a_long_refused_body_says_that_the_connection_closes_and_can_be_
         block_on(async {
             let (mut client, server) = pair(3, Faults::default());
             let connections = Connections::new(Pool::new(0), || 0);
-            let talk = async {
+            let client_task = async {
                 client.write_all(format!("POST / HTTP/1.1\r\nHost: x\r\n{head}").as_bytes()).await.unwrap();
                 // The server consumes the whole body even though the client is not reading yet.
                 client.write_all(&vec![b'x'; length]).await.unwrap();
-                let got = read_answer(&mut client).await;
+                let got = read_response(&mut client).await;
                 assert!(got.contains("Connection: close\r\n") && !got.contains("100 Continue"), "{got}");
                 assert_eq!(client.read(&mut [0; 10]).await.unwrap(), 0);
                 client.close().await.unwrap();
             };
-            zip(connections.serve(server, refuse), talk).await.0.unwrap();
+            zip(connections.serve(server, reject), client_task).await.0.unwrap();
             assert_eq!(connections.open_count(), 0);
         });
     }
 }
 
 #[test]
-fn who_waits_in_the_middle_of_a_refused_body_gets_the_answer() {
+fn client_stalled_in_a_rejected_body_gets_the_response() {
     block_on(async {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
         let connections = Connections::new(Pool::new(0), move || clock.get());
-        let talk = async {
+        let client_task = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n")
                 .await
@@ -211,28 +211,28 @@ fn who_waits_in_the_middle_of_a_refused_body_gets_the_answer() {
             for _ in 0..10 {
                 futures_lite::future::yield_now().await;
             }
-            now_ms.set(limits::BODY_REST_SILENCE_MAX.as_millis() as u64 + 1);
+            now_ms.set(limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 + 1);
             connections.tick();
-            assert!(read_answer(&mut client).await.contains("Connection: close\r\n"));
+            assert!(read_response(&mut client).await.contains("Connection: close\r\n"));
             client.close().await.unwrap();
         };
-        zip(connections.serve(server, refuse), talk).await.0.unwrap();
+        zip(connections.serve(server, reject), client_task).await.0.unwrap();
     });
 }
 
 #[test]
-fn a_refused_body_that_does_not_end_is_taken_for_a_while_only() {
+fn endless_rejected_body_is_cut_off_after_lingering() {
     block_on(async {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
         let connections = Connections::new(Pool::new(0), move || clock.get());
-        let talk = async {
+        let client_task = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\nx")
                 .await
                 .unwrap();
-            read_answer(&mut client).await;
+            read_response(&mut client).await;
             for _ in 0..10 {
                 futures_lite::future::yield_now().await;
             }
@@ -242,35 +242,35 @@ fn a_refused_body_that_does_not_end_is_taken_for_a_while_only() {
             now_ms.set(limits::LINGER_MAX.as_millis() as u64 + 1);
             connections.tick();
         };
-        zip(connections.serve(server, refuse), talk).await.0.unwrap();
+        zip(connections.serve(server, reject), client_task).await.0.unwrap();
         assert!(client.write_all(b"more").await.is_err());
     });
 }
 
 #[test]
-fn an_address_may_have_characters_that_should_be_encoded() {
+fn url_may_contain_unescaped_characters() {
     let request = "GET /q?q=\"é\"<1>#x HTTP/1.1\r\nHost: x\r\n";
     for seed in 0..20 {
         block_on(async {
-            let (mut client, server) = pair(seed, Faults { piece_bytes_max: 9, ..Faults::default() });
+            let (mut client, server) = pair(seed, Faults { chunk_bytes_max: 9, ..Faults::default() });
             let connections = Connections::new(Pool::new(0), || 0);
             let serve = connections.serve(server, |_, request| async move {
-                Response::new(Answer::whole(request.uri().query().unwrap_or_default().to_owned()))
+                Response::new(ResponseBody::full(request.uri().query().unwrap_or_default().to_owned()))
             });
             let mut got = Vec::new();
-            let talk = async {
+            let client_task = async {
                 for last in ["", "Connection: close\r\n"] {
                     client.write_all(format!("{request}{last}\r\n").as_bytes()).await.unwrap();
                     got.clear();
-                    let mut piece = [0; 100];
+                    let mut buffer = [0; 100];
                     while !got.ends_with(b"#x") && !got.ends_with(b"%23x") {
-                        let count = client.read(&mut piece).await.unwrap();
+                        let count = client.read(&mut buffer).await.unwrap();
                         assert!(count > 0, "seed {seed}: {}", String::from_utf8_lossy(&got));
-                        got.extend_from_slice(&piece[..count]);
+                        got.extend_from_slice(&buffer[..count]);
                     }
                 }
             };
-            zip(serve, talk).await.0.unwrap();
+            zip(serve, client_task).await.0.unwrap();
             let got = String::from_utf8(got).unwrap();
             assert!(got.ends_with("q=%22%C3%A9%22%3C1%3E%23x"), "seed {seed}: {got}");
         });
@@ -278,7 +278,7 @@ fn an_address_may_have_characters_that_should_be_encoded() {
 }
 
 #[test]
-fn a_long_query_string_arrives_whole_and_is_accounted_for() {
+fn long_query_string_arrives_intact_and_is_accounted() {
     let edge = limits::REQUEST_LINE_BYTES_MAX - "GET /?".len();
     let too_long = edge + limits::QUERY_OVERFLOW_BYTES_MAX + 1;
     for (sent, pool_bytes, status) in [
@@ -299,10 +299,10 @@ fn a_long_query_string_arrives_whole_and_is_accounted_for() {
             let serve = connections.serve(server, |_, request| async move {
                 assert!(query(&request.into_parts().0) == wanted);
                 assert_eq!(pool.used() > 0, wanted.len() > edge);
-                Response::new(Answer::empty())
+                Response::new(ResponseBody::empty())
             });
             let mut got = String::new();
-            let talk = async {
+            let client_task = async {
                 client
                     .write_all(format!("GET /?{sent} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
                     .await
@@ -310,7 +310,7 @@ fn a_long_query_string_arrives_whole_and_is_accounted_for() {
                 client.close().await.unwrap();
                 client.read_to_string(&mut got).await.unwrap();
             };
-            zip(serve, talk).await.0.unwrap();
+            zip(serve, client_task).await.0.unwrap();
             assert!(got.starts_with(&format!("HTTP/1.1 {status} ")), "{} bytes: {got}", sent.len());
             assert_eq!(pool.used(), 0);
         });
@@ -329,13 +329,13 @@ fn pipelined_requests_are_answered_in_order() {
 }
 
 #[test]
-fn silence_ends_a_connection_in_each_phase() {
+fn inactive_connection_times_out_in_each_phase() {
     let cases: [(&[u8], u64, &str); 3] = [
         (b"", limits::IDLE_TIMEOUT.as_millis() as u64, "idle"),
         (b"POST / HT", limits::HEAD_TIMEOUT.as_millis() as u64, "reading the request headers"),
         (
             b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhe",
-            limits::BODY_SILENCE_TIMEOUT.as_millis() as u64,
+            limits::BODY_READ_TIMEOUT.as_millis() as u64,
             "reading the request body",
         ),
     ];
@@ -368,7 +368,7 @@ fn silence_ends_a_connection_in_each_phase() {
 }
 
 #[test]
-fn a_connection_that_came_long_after_the_last_tick_was_not_silent_before() {
+fn idle_time_counts_from_accept_not_from_the_last_tick() {
     block_on(async {
         let (_client, server) = pair(1, Faults::default());
         let now_ms = Rc::new(Cell::new(0));
@@ -378,15 +378,15 @@ fn a_connection_that_came_long_after_the_last_tick_was_not_silent_before() {
         now_ms.set(60_000);
         let pool = Rc::new(Pool::new(1));
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
-        let looks = async {
+        let ticks = async {
             futures_lite::future::yield_now().await;
             now_ms.set(60_001);
             assert_eq!(connections.tick(), 0, "the connection is not idle yet");
-            now_ms.set(60_000 + limits::QUIET_AFTER.as_millis() as u64);
+            now_ms.set(60_000 + limits::IDLE_AFTER.as_millis() as u64);
             assert_eq!(connections.tick(), 1);
             Ok(())
         };
-        or(serve, looks).await.unwrap();
+        or(serve, ticks).await.unwrap();
     });
 }
 
@@ -407,10 +407,10 @@ fn finishing_closes_an_idle_connection() {
 }
 
 #[test]
-fn a_gzip_answer_inflates_to_what_was_sent() {
+fn gzip_response_round_trips() {
     block_on(async {
         let text: String = (0..100_000).map(|n| format!("{n},")).collect();
-        let mut body = Box::pin(Answer::whole(text.clone()).gzip());
+        let mut body = Box::pin(ResponseBody::full(text.clone()).gzip());
         let mut inflate = flate2::write::GzDecoder::new(Vec::new());
         while let Some(frame) = poll_fn(|cx| hyper::body::Body::poll_frame(body.as_mut(), cx)).await {
             inflate.write_all(&frame.unwrap().into_data().unwrap()).unwrap();

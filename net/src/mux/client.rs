@@ -3,80 +3,80 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::connection::Wire;
-use super::flow::{Allowance, Requests, Turns, is_urgent};
-use super::frame::{GOES_ON, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
-use super::handshake::Room;
-use super::{Reason, Refusal};
+use super::flow::{RequestWindow, ResponseWindow, SendQueue, is_urgent};
+use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
+use super::handshake::RequestLimits;
+use super::{CloseReason, ResetCode};
 
 /// Size of the prefix of a CALL payload, which holds the request size and the initial response window.
 pub const CALL_HEAD_BYTES: usize = 8;
 
 #[derive(Debug)]
-pub struct Question {
+pub struct OutgoingRequest {
     pub call: u16,
     /// Urgent requests are sent first and have their own flow control window.
     pub is_urgent: bool,
     pub body: Vec<u8>,
     /// Time after which the caller stops waiting for the response.
-    pub ends_ms: Option<u64>,
+    pub deadline_ms: Option<u64>,
     /// Initial response window: the number of bytes that the server may send before it needs more credit.
-    pub room: u32,
+    pub window: u32,
 }
 
 /// An event received from the server. [`ClientState::payload`] returns its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum ClientEvent {
     /// Response bytes. `ends_chunk` is set if they complete a chunk (unless it is empty), and `is_last` if
     /// they complete the response.
-    Answer { stream: u32, is_piece: bool, is_last: bool },
+    Response { stream: u32, ends_chunk: bool, is_last: bool },
     /// The server reset the stream. No more of the response will arrive.
-    Refused { stream: u32, refusal: Refusal },
+    Reset { stream: u32, code: ResetCode },
     /// The server accepts no new calls on this connection.
-    Leaving(Reason),
+    GoAway(CloseReason),
 }
 
 #[derive(Debug)]
 struct Call {
-    question: Question,
+    request: OutgoingRequest,
     size: u32,
     /// Number of request bytes already framed.
     sent: usize,
     stage: Stage,
-    answer: Allowance,
-    note: Option<Note>,
+    response_window: ResponseWindow,
+    control: Option<ControlFrame>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// Waiting for space in the server's request window.
-    Waits,
+    Queued,
     /// Counted against the request window and waiting to be sent.
-    Fits,
+    Admitted,
     /// The CALL frame has been written.
-    Called,
-    GivenUp,
+    Started,
+    Canceled,
 }
 
 /// A control frame waiting to be sent for a call.
 #[derive(Debug, Clone, Copy)]
-enum Note {
+enum ControlFrame {
     Credit(u32),
     Reset,
 }
 
 /// The client side of a connection.
 #[derive(Debug)]
-pub struct Asking {
+pub struct ClientState {
     pub wire: Wire,
     calls: BTreeMap<u32, Call>,
     /// The next stream ID. This array and the two below are indexed by [`class`].
-    next: [u32; 2],
+    next_stream: [u32; 2],
     /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],
-    requests: [Requests; 2],
-    turns: Turns,
+    requests: [RequestWindow; 2],
+    send_queue: SendQueue,
     /// Streams with a pending control frame.
-    notes: Vec<u32>,
+    pending_control: Vec<u32>,
 }
 
 /// Returns the flow control class of a stream: 0 if it is urgent, 1 otherwise.
@@ -84,29 +84,32 @@ fn class(stream: u32) -> usize {
     usize::from(!is_urgent(stream))
 }
 
-impl Asking {
-    pub fn new(room: Room, now_ms: u64) -> Self {
+impl ClientState {
+    pub fn new(window: RequestLimits, now_ms: u64) -> Self {
         Self {
             wire: Wire::new(now_ms),
             calls: BTreeMap::new(),
-            next: [2, 1],
+            next_stream: [2, 1],
             waiting: Default::default(),
-            requests: [room.urgent_bytes, room.request_bytes].map(Requests::new),
-            turns: Turns::default(),
-            notes: Vec::new(),
+            requests: [window.urgent_bytes, window.request_bytes].map(RequestWindow::new),
+            send_queue: SendQueue::default(),
+            pending_control: Vec::new(),
         }
     }
 
     /// Queues a request and returns its stream ID. Returns `None` if the request is too large or the
     /// connection has run out of stream IDs.
-    pub fn ask(&mut self, question: Question) -> Option<u32> {
-        let size = u32::try_from(question.body.len()).ok()?;
-        let next = &mut self.next[usize::from(!question.is_urgent)];
+    pub fn start_call(&mut self, request: OutgoingRequest) -> Option<u32> {
+        let size = u32::try_from(request.body.len()).ok()?;
+        let next = &mut self.next_stream[usize::from(!request.is_urgent)];
         let stream = *next;
         *next = next.checked_add(2)?;
         self.waiting[class(stream)].push_back(stream);
-        let answer = Allowance::new(question.room);
-        self.calls.insert(stream, Call { question, size, sent: 0, stage: Stage::Waits, answer, note: None });
+        let response_window = ResponseWindow::new(request.window);
+        self.calls.insert(
+            stream,
+            Call { request, size, sent: 0, stage: Stage::Queued, response_window, control: None },
+        );
         Some(stream)
     }
 
@@ -119,70 +122,70 @@ impl Asking {
     pub fn is_sent(&self, stream: u32) -> bool {
         self.calls
             .get(&stream)
-            .is_none_or(|call| call.stage == Stage::Called && call.sent == call.size as usize)
+            .is_none_or(|call| call.stage == Stage::Started && call.sent == call.size as usize)
     }
 
     /// Cancels a call. A request that has not been sent completely has no effect on the server.
-    pub fn give_up(&mut self, stream: u32) {
+    pub fn cancel(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         match call.stage {
-            Stage::Waits => {
+            Stage::Queued => {
                 self.calls.remove(&stream);
             }
-            Stage::Fits => self.end(stream),
-            Stage::Called => {
-                call.stage = Stage::GivenUp;
-                call.question.body = Vec::new();
-                if call.note.replace(Note::Reset).is_none() {
-                    self.notes.push(stream);
+            Stage::Admitted => self.end(stream),
+            Stage::Started => {
+                call.stage = Stage::Canceled;
+                call.request.body = Vec::new();
+                if call.control.replace(ControlFrame::Reset).is_none() {
+                    self.pending_control.push(stream);
                 }
             }
-            Stage::GivenUp => {}
+            Stage::Canceled => {}
         }
     }
 
     /// Allows the server to send `bytes` bytes of the response beyond those already received.
-    pub fn allow(&mut self, stream: u32, bytes: u32) {
-        let Some(call) = self.calls.get_mut(&stream).filter(|call| call.stage == Stage::Called) else {
+    pub fn grant_credit(&mut self, stream: u32, bytes: u32) {
+        let Some(call) = self.calls.get_mut(&stream).filter(|call| call.stage == Stage::Started) else {
             return;
         };
-        if let Some(total) = call.answer.allow(bytes)
-            && call.note.replace(Note::Credit(total)).is_none()
+        if let Some(total) = call.response_window.grant(bytes)
+            && call.control.replace(ControlFrame::Credit(total)).is_none()
         {
-            self.notes.push(stream);
+            self.pending_control.push(stream);
         }
     }
 
     /// Returns the next event, or `None` if more input is needed.
-    pub fn hear(&mut self) -> Result<Option<Heard>, Reason> {
-        while let Some(Header { kind, flags, stream, argument, .. }) = self.wire.frame()? {
+    pub fn next_event(&mut self) -> Result<Option<ClientEvent>, CloseReason> {
+        while let Some(Header { kind, flags, stream, argument, .. }) = self.wire.next_frame()? {
             if kind == Kind::Goaway {
-                return Ok(Some(Heard::Leaving(Reason::from_number(argument))));
+                return Ok(Some(ClientEvent::GoAway(CloseReason::from_number(argument))));
             }
             let length = self.wire.payload().len();
-            let call = self.calls.get_mut(&stream).ok_or(Reason::Malformed)?;
+            let call = self.calls.get_mut(&stream).ok_or(CloseReason::Malformed)?;
             let is_wanted = match call.stage {
-                Stage::Called => true,
-                Stage::GivenUp => false,
-                Stage::Waits | Stage::Fits => return Err(Reason::Malformed),
+                Stage::Started => true,
+                Stage::Canceled => false,
+                Stage::Queued | Stage::Admitted => return Err(CloseReason::Malformed),
             };
-            let heard = match kind {
+            let event = match kind {
                 Kind::Data => {
-                    call.answer.spend(length)?;
-                    let (is_piece, is_last) = (flags & GOES_ON == 0, flags & LAST != 0);
-                    if is_last && !is_piece {
-                        return Err(Reason::Malformed);
+                    call.response_window.spend(length)?;
+                    let (ends_chunk, is_last) = (flags & CONTINUES == 0, flags & LAST != 0);
+                    if is_last && !ends_chunk {
+                        return Err(CloseReason::Malformed);
                     }
-                    Heard::Answer { stream, is_piece, is_last }
+                    ClientEvent::Response { stream, ends_chunk, is_last }
                 }
-                Kind::Reset => Heard::Refused { stream, refusal: Refusal::from_number(argument) },
-                _ => return Err(Reason::Malformed),
+                Kind::Reset => ClientEvent::Reset { stream, code: ResetCode::from_number(argument) },
+                _ => return Err(CloseReason::Malformed),
             };
-            if !matches!(heard, Heard::Answer { is_last: false, .. }) {
+            if !matches!(event, ClientEvent::Response { is_last: false, .. }) {
                 self.end(stream);
             }
             if is_wanted {
-                return Ok(Some(heard));
+                return Ok(Some(event));
             }
         }
         Ok(None)
@@ -191,7 +194,7 @@ impl Asking {
     /// Removes an admitted call and releases its share of the request window.
     fn end(&mut self, stream: u32) {
         if let Some(call) = self.calls.remove(&stream) {
-            self.requests[class(stream)].end(call.size);
+            self.requests[class(stream)].release(call.size);
         }
     }
 
@@ -201,40 +204,40 @@ impl Asking {
     }
 
     /// Writes pending frames until the output buffer is full.
-    pub fn fill(&mut self, now_ms: u64) {
-        self.wire.put_own();
-        while self.wire.has_room()
-            && let Some(stream) = self.notes.pop()
+    pub fn write_frames(&mut self, now_ms: u64) {
+        self.wire.write_control_frames();
+        while self.wire.has_capacity()
+            && let Some(stream) = self.pending_control.pop()
         {
-            match self.calls.get_mut(&stream).and_then(|call| call.note.take()) {
-                Some(Note::Credit(total)) => {
-                    self.wire.put(Header::new(Kind::Credit, stream, total), [&[]; 2]);
+            match self.calls.get_mut(&stream).and_then(|call| call.control.take()) {
+                Some(ControlFrame::Credit(total)) => {
+                    self.wire.write_frame(Header::new(Kind::Credit, stream, total), [&[]; 2]);
                 }
-                Some(Note::Reset) => {
-                    let given_up = Refusal::GivenUp.number();
-                    self.wire.put(Header::new(Kind::Reset, stream, given_up), [&[]; 2]);
+                Some(ControlFrame::Reset) => {
+                    let canceled = ResetCode::Canceled.number();
+                    self.wire.write_frame(Header::new(Kind::Reset, stream, canceled), [&[]; 2]);
                 }
                 None => {}
             }
         }
-        self.begin();
-        while self.wire.has_room()
-            && let Some(stream) = self.turns.next()
+        self.admit_queued();
+        while self.wire.has_capacity()
+            && let Some(stream) = self.send_queue.next()
         {
-            self.put_request(stream, now_ms);
+            self.write_request_frame(stream, now_ms);
         }
     }
 
     /// Moves queued requests to the send queue, in order, while they fit in the request window.
-    fn begin(&mut self) {
+    fn admit_queued(&mut self) {
         for (waiting, requests) in self.waiting.iter_mut().zip(&mut self.requests) {
             while let Some(stream) = waiting.front() {
                 if let Some(call) = self.calls.get_mut(stream) {
-                    if !requests.begin(call.size) {
+                    if !requests.try_reserve(call.size) {
                         break;
                     }
-                    call.stage = Stage::Fits;
-                    self.turns.push(*stream);
+                    call.stage = Stage::Admitted;
+                    self.send_queue.push(*stream);
                 }
                 waiting.pop_front();
             }
@@ -242,34 +245,35 @@ impl Asking {
     }
 
     /// Writes the next frame of a request. Does nothing if the call has ended in the meantime.
-    fn put_request(&mut self, stream: u32, now_ms: u64) {
+    fn write_request_frame(&mut self, stream: u32, now_ms: u64) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
-        let rest = call.question.body.get(call.sent..).unwrap_or_default();
+        let rest = call.request.body.get(call.sent..).unwrap_or_default();
         match call.stage {
-            Stage::Fits => {
-                let ends_ms = call.question.ends_ms;
-                let left_ms = ends_ms.map_or(0, |ends_ms| ends_ms.saturating_sub(now_ms).max(1));
-                let argument = u32::try_from(left_ms).unwrap_or_default();
-                let header = Header { call: call.question.call, ..Header::new(Kind::Call, stream, argument) };
+            Stage::Admitted => {
+                let deadline_ms = call.request.deadline_ms;
+                let timeout_ms =
+                    deadline_ms.map_or(0, |deadline_ms| deadline_ms.saturating_sub(now_ms).max(1));
+                let argument = u32::try_from(timeout_ms).unwrap_or_default();
+                let header = Header { call: call.request.call, ..Header::new(Kind::Call, stream, argument) };
                 let mut head = [0; CALL_HEAD_BYTES];
                 head[..4].copy_from_slice(&call.size.to_le_bytes());
-                head[4..].copy_from_slice(&call.question.room.to_le_bytes());
+                head[4..].copy_from_slice(&call.request.window.to_le_bytes());
                 let first = &rest[..rest.len().min(PAYLOAD_BYTES_MAX - CALL_HEAD_BYTES)];
-                self.wire.put(header, [&head, first]);
-                call.stage = Stage::Called;
+                self.wire.write_frame(header, [&head, first]);
+                call.stage = Stage::Started;
                 call.sent = first.len();
             }
-            Stage::Called => {
+            Stage::Started => {
                 let next = &rest[..rest.len().min(PAYLOAD_BYTES_MAX)];
-                self.wire.put(Header::new(Kind::Data, stream, 0), [next, &[]]);
+                self.wire.write_frame(Header::new(Kind::Data, stream, 0), [next, &[]]);
                 call.sent += next.len();
             }
-            Stage::Waits | Stage::GivenUp => return,
+            Stage::Queued | Stage::Canceled => return,
         }
         if call.sent < call.size as usize {
-            self.turns.push(stream);
+            self.send_queue.push(stream);
         } else {
-            call.question.body = Vec::new();
+            call.request.body = Vec::new();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! State shared by both sides of a connection: frame buffers and keepalive.
 
-use super::Reason;
-use super::frame::{HEADER_BYTES, Header, Kind, PAYLOAD_BYTES_MAX, Received};
+use super::CloseReason;
+use super::frame::{HEADER_BYTES, Header, Kind, PAYLOAD_BYTES_MAX, ReceivedHeader};
 
 /// Initial and maximum size of the input buffer. It grows to the maximum, two full frames, once it fills up.
 const INPUT_BYTES_MIN: usize = 4 << 10;
@@ -25,78 +25,81 @@ const SILENCE_MAX_MS: u64 = 10_000;
 pub struct Wire {
     input: Vec<u8>,
     /// Range of `input` that has been received but not parsed.
-    came: std::ops::Range<usize>,
+    unread: std::ops::Range<usize>,
     /// Range of `input` that holds the payload of the last parsed frame.
     payload: std::ops::Range<usize>,
     output: Vec<u8>,
     sent: usize,
-    heard_ms: u64,
+    last_received_ms: u64,
     /// When the outstanding PING was issued.
     pinged_ms: Option<u64>,
     is_ping_due: bool,
     /// Argument of the PING to reply to. Only the most recent PING gets a reply.
     pong: Option<u32>,
-    goaway: Option<Reason>,
-    is_leaving: bool,
+    goaway: Option<CloseReason>,
+    is_going_away: bool,
 }
 
 impl Wire {
     pub fn new(now_ms: u64) -> Self {
         Self {
             input: Vec::new(),
-            came: 0..0,
+            unread: 0..0,
             payload: 0..0,
             output: Vec::new(),
             sent: 0,
-            heard_ms: now_ms,
+            last_received_ms: now_ms,
             pinged_ms: None,
             is_ping_due: false,
             pong: None,
             goaway: None,
-            is_leaving: false,
+            is_going_away: false,
         }
     }
 
     /// Returns a non-empty buffer to read into. Invalidates the last payload.
-    pub fn space(&mut self) -> &mut [u8] {
+    pub fn read_buffer(&mut self) -> &mut [u8] {
         self.payload = 0..0;
-        if self.came.is_empty() {
-            self.came = 0..0;
-        } else if self.came.start > 0 && self.input.len() - self.came.end < HEADER_BYTES + PAYLOAD_BYTES_MAX {
-            self.input.copy_within(self.came.clone(), 0);
-            self.came = 0..self.came.len();
+        if self.unread.is_empty() {
+            self.unread = 0..0;
+        } else if self.unread.start > 0
+            && self.input.len() - self.unread.end < HEADER_BYTES + PAYLOAD_BYTES_MAX
+        {
+            self.input.copy_within(self.unread.clone(), 0);
+            self.unread = 0..self.unread.len();
         }
-        if self.came.end == self.input.len() {
+        if self.unread.end == self.input.len() {
             let is_first = self.input.is_empty();
             self.input.resize(if is_first { INPUT_BYTES_MIN } else { INPUT_BYTES_MAX }, 0);
         }
-        &mut self.input[self.came.end..]
+        &mut self.input[self.unread.end..]
     }
 
     /// Records that `count` bytes were read into the read buffer.
-    pub fn filled(&mut self, count: usize, now_ms: u64) {
-        self.came.end += count;
-        self.heard_ms = now_ms;
+    pub fn mark_received(&mut self, count: usize, now_ms: u64) {
+        self.unread.end += count;
+        self.last_received_ms = now_ms;
         self.pinged_ms = None;
     }
 
     /// Returns the next stream frame or GOAWAY, or `None` if more input is needed.
-    pub fn frame(&mut self) -> Result<Option<Header>, Reason> {
+    pub fn next_frame(&mut self) -> Result<Option<Header>, CloseReason> {
         loop {
-            let Some(bytes) = self.input[self.came.clone()].first_chunk::<HEADER_BYTES>() else {
+            let Some(bytes) = self.input[self.unread.clone()].first_chunk::<HEADER_BYTES>() else {
                 return Ok(None);
             };
-            let received = Received::read(bytes)?;
-            let payload = self.came.start + HEADER_BYTES..self.came.start + HEADER_BYTES + received.length;
-            if payload.end > self.came.end {
+            let received = ReceivedHeader::decode(bytes)?;
+            let payload =
+                self.unread.start + HEADER_BYTES..self.unread.start + HEADER_BYTES + received.length;
+            if payload.end > self.unread.end {
                 return Ok(None);
             }
-            received.check(&self.input[payload.clone()])?;
-            self.came.start = payload.end;
+            received.verify_payload(&self.input[payload.clone()])?;
+            self.unread.start = payload.end;
             self.payload = payload;
             match received.header.kind {
                 Kind::Ping => self.pong = Some(received.header.argument),
-                Kind::Pong | Kind::Skipped => {}
+                Kind::Pong | Kind::Ignorable => {}
                 _ => return Ok(Some(received.header)),
             }
         }
@@ -108,28 +111,28 @@ impl Wire {
     }
 
     /// Returns whether the output buffer has capacity for another frame.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.output.len() - self.sent < OUTPUT_BYTES
     }
 
-    pub fn put(&mut self, header: Header, payload: [&[u8]; 2]) {
+    pub fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
         if self.sent == self.output.len() {
             self.output.clear();
             self.sent = 0;
         }
-        header.put(payload, &mut self.output);
+        header.encode(payload, &mut self.output);
     }
 
     /// Writes pending connection-level frames: PONG, PING and GOAWAY.
-    pub fn put_own(&mut self) {
+    pub fn write_control_frames(&mut self) {
         if let Some(number) = self.pong.take() {
-            self.put(Header::new(Kind::Pong, 0, number), [&[]; 2]);
+            self.write_frame(Header::new(Kind::Pong, 0, number), [&[]; 2]);
         }
         if std::mem::take(&mut self.is_ping_due) {
-            self.put(Header::new(Kind::Ping, 0, self.heard_ms as u32), [&[]; 2]);
+            self.write_frame(Header::new(Kind::Ping, 0, self.last_received_ms as u32), [&[]; 2]);
         }
         if let Some(reason) = self.goaway.take() {
-            self.put(Header::new(Kind::Goaway, 0, reason.number()), [&[]; 2]);
+            self.write_frame(Header::new(Kind::Goaway, 0, reason.number()), [&[]; 2]);
         }
     }
 
@@ -139,7 +142,7 @@ impl Wire {
         &self.output[self.sent..]
     }
 
-    pub fn sent(&mut self, count: usize) {
+    pub fn mark_sent(&mut self, count: usize) {
         self.sent += count;
         if self.sent == self.output.len() {
             self.output.clear();
@@ -151,31 +154,31 @@ impl Wire {
     }
 
     /// Queues a GOAWAY, which asks the peer to start no new calls on this connection.
-    pub fn leave(&mut self, reason: Reason) {
-        if !self.is_leaving {
-            self.is_leaving = true;
+    pub fn go_away(&mut self, reason: CloseReason) {
+        if !self.is_going_away {
+            self.is_going_away = true;
             self.goaway = Some(reason);
         }
     }
 
-    pub fn is_leaving(&self) -> bool {
-        self.is_leaving
+    pub fn is_going_away(&self) -> bool {
+        self.is_going_away
     }
 
     /// Runs the keepalive check and returns whether a PING must be sent. Call it about once per second, with
     /// `expects_response` set if a response is pending. Fails if the peer has timed out.
-    pub fn tick(&mut self, now_ms: u64, is_awaited: bool) -> Result<bool, Reason> {
+    pub fn tick(&mut self, now_ms: u64, expects_response: bool) -> Result<bool, CloseReason> {
         if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= SILENCE_MAX_MS) {
-            return Err(Reason::Silent);
+            return Err(CloseReason::TimedOut);
         }
-        let after_ms = if is_awaited { PING_AFTER_MS } else { IDLE_PING_AFTER_MS };
-        if self.pinged_ms.is_none() && now_ms.saturating_sub(self.heard_ms) >= after_ms {
+        let after_ms = if expects_response { PING_AFTER_MS } else { IDLE_PING_AFTER_MS };
+        if self.pinged_ms.is_none() && now_ms.saturating_sub(self.last_received_ms) >= after_ms {
             self.pinged_ms = Some(now_ms);
             self.is_ping_due = true;
         }
-        if self.came.is_empty() && self.pinged_ms.is_some() {
+        if self.unread.is_empty() && self.pinged_ms.is_some() {
             // Free the buffers of an idle connection.
-            (self.input, self.came, self.payload) = (Vec::new(), 0..0, 0..0);
+            (self.input, self.unread, self.payload) = (Vec::new(), 0..0, 0..0);
             if self.unsent().is_empty() {
                 (self.output, self.sent) = (Vec::new(), 0);
             }

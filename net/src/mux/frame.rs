@@ -14,7 +14,7 @@
 //!
 //! The header has its own checksum so that the length can be trusted before the payload arrives.
 
-use super::Reason;
+use super::CloseReason;
 
 pub const HEADER_BYTES: usize = 24;
 
@@ -38,7 +38,7 @@ pub enum Kind {
     /// Asks the peer to start no new calls. The argument is the reason.
     Goaway,
     /// An optional frame type from a later protocol version, which is safe to ignore.
-    Skipped,
+    Ignorable,
 }
 
 impl Kind {
@@ -51,7 +51,7 @@ impl Kind {
             Self::Ping => 5,
             Self::Pong => 6,
             Self::Goaway => 7,
-            Self::Skipped => 0x80,
+            Self::Ignorable => 0x80,
         }
     }
 
@@ -64,14 +64,14 @@ impl Kind {
             5 => Self::Ping,
             6 => Self::Pong,
             7 => Self::Goaway,
-            0x80.. => Self::Skipped,
+            0x80.. => Self::Ignorable,
             _ => return None,
         })
     }
 }
 
 pub const LAST: u8 = 1;
-pub const GOES_ON: u8 = 2;
+pub const CONTINUES: u8 = 2;
 
 /// A frame header without the length and checksums, which this module computes and verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub struct Header {
 
 /// A decoded header with the length and checksum of its payload.
 #[derive(Debug, Clone, Copy)]
-pub struct Received {
+pub struct ReceivedHeader {
     pub header: Header,
     pub length: usize,
     checksum: u32,
@@ -97,18 +97,18 @@ impl Header {
     }
 
     /// Appends the frame to `out`. The payload is the concatenation of the two slices.
-    pub fn put(&self, payload: [&[u8]; 2], out: &mut Vec<u8>) {
+    pub fn encode(&self, payload: [&[u8]; 2], out: &mut Vec<u8>) {
         let length = payload[0].len() + payload[1].len();
         assert!(length <= PAYLOAD_BYTES_MAX, "BUG: frame payload of {length} bytes exceeds the limit");
         let checksum = payload.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part));
-        let begin = out.len();
+        let start = out.len();
         out.extend_from_slice(&(length as u32).to_le_bytes());
         out.extend_from_slice(&[self.kind.number(), self.flags]);
         out.extend_from_slice(&self.call.to_le_bytes());
         out.extend_from_slice(&self.stream.to_le_bytes());
         out.extend_from_slice(&self.argument.to_le_bytes());
         out.extend_from_slice(&checksum.to_le_bytes());
-        let checksum = crc32c::crc32c(&out[begin..]);
+        let checksum = crc32c::crc32c(&out[start..]);
         out.extend_from_slice(&checksum.to_le_bytes());
         for part in payload {
             out.extend_from_slice(part);
@@ -116,22 +116,22 @@ impl Header {
     }
 }
 
-impl Received {
-    pub fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, Reason> {
-        let number = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        if crc32c::crc32c(&bytes[..20]) != number(20) {
-            return Err(Reason::Damaged);
+impl ReceivedHeader {
+    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, CloseReason> {
+        let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        if crc32c::crc32c(&bytes[..20]) != u32_at(20) {
+            return Err(CloseReason::Corrupt);
         }
-        let length = number(0) as usize;
+        let length = u32_at(0) as usize;
         let kind = Kind::from_number(bytes[4]).filter(|_| length <= PAYLOAD_BYTES_MAX);
-        let kind = kind.ok_or(Reason::Malformed)?;
+        let kind = kind.ok_or(CloseReason::Malformed)?;
         let call = u16::from_le_bytes([bytes[6], bytes[7]]);
-        let header = Header { kind, flags: bytes[5], call, stream: number(8), argument: number(12) };
-        Ok(Self { header, length, checksum: number(16) })
+        let header = Header { kind, flags: bytes[5], call, stream: u32_at(8), argument: u32_at(12) };
+        Ok(Self { header, length, checksum: u32_at(16) })
     }
 
-    pub fn check(&self, payload: &[u8]) -> Result<(), Reason> {
-        if crc32c::crc32c(payload) == self.checksum { Ok(()) } else { Err(Reason::Damaged) }
+    pub fn verify_payload(&self, payload: &[u8]) -> Result<(), CloseReason> {
+        if crc32c::crc32c(payload) == self.checksum { Ok(()) } else { Err(CloseReason::Corrupt) }
     }
 }
 
@@ -141,10 +141,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_has_these_bytes() {
+    fn frame_encoding_is_stable() {
         let header = Header { kind: Kind::Call, flags: LAST, call: 0x0201, stream: 7, argument: 10_000 };
         let mut bytes = Vec::new();
-        header.put([b"head", b"body"], &mut bytes);
+        header.encode([b"head", b"body"], &mut bytes);
         assert_eq!(
             bytes,
             [
@@ -155,19 +155,21 @@ mod tests {
             ]
             .concat()
         );
-        let received = Received::read(bytes[..HEADER_BYTES].try_into().unwrap()).unwrap();
+        let received = ReceivedHeader::decode(bytes[..HEADER_BYTES].try_into().unwrap()).unwrap();
         assert_eq!((received.header, received.length), (header, 8));
-        assert!(received.check(b"headbody").is_ok() && received.check(b"headbodx").is_err());
+        assert!(
+            received.verify_payload(b"headbody").is_ok() && received.verify_payload(b"headbodx").is_err()
+        );
     }
 
     #[test]
-    fn no_flipped_bit_of_a_header_passes() {
+    fn header_bit_flips_are_detected() {
         let mut bytes = Vec::new();
-        Header::new(Kind::Data, 3, 0).put([b"x", b""], &mut bytes);
+        Header::new(Kind::Data, 3, 0).encode([b"x", b""], &mut bytes);
         for bit in 0..HEADER_BYTES * 8 {
             let mut header: [u8; HEADER_BYTES] = bytes[..HEADER_BYTES].try_into().unwrap();
             header[bit / 8] ^= 1 << (bit % 8);
-            assert!(Received::read(&header).is_err(), "bit {bit}");
+            assert!(ReceivedHeader::decode(&header).is_err(), "bit {bit}");
         }
     }
 }

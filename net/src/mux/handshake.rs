@@ -35,25 +35,25 @@ const VERSIONS: std::ops::RangeInclusive<u16> = 1..=1;
 
 const MAGIC: &[u8; 8] = b"TIDEMARK";
 const FIXED_BYTES: usize = 84;
-const LATER_BYTES_MAX: usize = 1024;
+const EXTENSION_BYTES_MAX: usize = 1024;
 const CHECKSUM_BYTES: usize = 4;
 const PROOF_BYTES: usize = 32;
 
 /// Nodes with a larger clock skew reject each other, because clocks determine which write wins.
-const CLOCKS_APART_MAX_NS: u64 = 300_000_000_000;
+const CLOCK_SKEW_MAX_NS: u64 = 300_000_000_000;
 
 /// The traffic class of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Latency-sensitive calls.
-    Prompt,
+    LowLatency,
     /// Large transfers that may saturate the connection.
     Bulk,
 }
 
 /// Limits on the total size of in-flight requests that a node accepts on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct RequestLimits {
     pub request_bytes: u32,
     pub urgent_bytes: u32,
 }
@@ -66,7 +66,7 @@ pub struct Identity {
     /// 0 if the node has no ID yet.
     pub node: u64,
     pub wall_ns: i64,
-    pub room: Room,
+    pub limits: RequestLimits,
     pub nonce: [u8; 16],
 }
 
@@ -82,52 +82,52 @@ impl Secret {
 
 /// The reason that a handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Refused {
+pub enum HandshakeError {
     Version,
     Cluster,
     Node,
     Clock,
     /// Only one side has a shared secret.
-    Unproven,
+    MissingSecret,
     Secret,
     /// The peer does not speak this protocol.
-    Foreign,
-    Damaged,
+    WrongProtocol,
+    Corrupt,
     /// A rejection code from a later protocol version.
     Other(u16),
 }
 
-impl Refused {
-    const TOLD: [Self; 6] =
-        [Self::Version, Self::Cluster, Self::Node, Self::Clock, Self::Unproven, Self::Secret];
+impl HandshakeError {
+    const WIRE_CODES: [Self; 6] =
+        [Self::Version, Self::Cluster, Self::Node, Self::Clock, Self::MissingSecret, Self::Secret];
 
     /// Returns the rejection code sent to the peer, or 0 if this error is never sent.
     fn number(self) -> u16 {
         match self {
             Self::Other(number) => number,
-            told => Self::TOLD.iter().position(|one| *one == told).map_or(0, |at| at as u16 + 1),
+            error => Self::WIRE_CODES.iter().position(|known| *known == error).map_or(0, |at| at as u16 + 1),
         }
     }
 
     fn from_number(number: u16) -> Self {
-        Self::TOLD.get(usize::from(number).wrapping_sub(1)).copied().unwrap_or(Self::Other(number))
+        Self::WIRE_CODES.get(usize::from(number).wrapping_sub(1)).copied().unwrap_or(Self::Other(number))
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Version => "the two nodes have no protocol version in common",
             Self::Cluster => "the peer belongs to a different cluster",
             Self::Node => "a different node now uses this address",
             Self::Clock => "the clocks of the two nodes differ by more than five minutes",
-            Self::Unproven => "only one of the two nodes has a shared secret (nodes.shared-secret)",
+            Self::MissingSecret => "only one of the two nodes has a shared secret (nodes.shared-secret)",
             Self::Secret => "the two nodes have different secrets (nodes.shared-secret)",
-            Self::Foreign => {
+            Self::WrongProtocol => {
                 "the peer does not speak the RPC protocol; check that TLS is enabled on both nodes or \
                  on neither"
             }
-            Self::Damaged => "the handshake message was corrupted in transit",
+            Self::Corrupt => "the handshake message was corrupted in transit",
             Self::Other(number) => {
                 return write!(f, "the peer rejected the handshake with unknown code {number}");
             }
@@ -135,21 +135,22 @@ impl fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for HandshakeError {}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Greeting {
+struct Hello {
     versions: (u16, u16),
     lane: Lane,
     has_proof: bool,
-    refused: u16,
-    expected: u64,
+    rejection_code: u16,
+    expected_node: u64,
     identity: Identity,
 }
 
-impl Greeting {
-    fn bytes(&self) -> Vec<u8> {
-        let Self { versions, lane, has_proof, refused, expected, identity } = self;
+impl Hello {
+    fn encode(&self) -> Vec<u8> {
+        let Self { versions, lane, has_proof, rejection_code: refused, expected_node: expected, identity } =
+            self;
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&versions.0.to_le_bytes());
         out.extend_from_slice(&versions.1.to_le_bytes());
@@ -159,7 +160,7 @@ impl Greeting {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&identity.nonce);
-        for number in [identity.room.request_bytes, identity.room.urgent_bytes, 0] {
+        for number in [identity.limits.request_bytes, identity.limits.urgent_bytes, 0] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         let checksum = crc32c::crc32c(&out);
@@ -168,43 +169,43 @@ impl Greeting {
     }
 
     /// Decodes a hello message. `bytes` must have the length that the message declares.
-    fn read(bytes: &[u8]) -> Result<Self, Refused> {
-        let (said, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(Refused::Damaged)?;
-        if crc32c::crc32c(said) != u32::from_le_bytes(*checksum) {
-            return Err(Refused::Damaged);
+    fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
+        let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(HandshakeError::Corrupt)?;
+        if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
+            return Err(HandshakeError::Corrupt);
         }
-        let mut rest = said.get(MAGIC.len()..).unwrap_or_default();
-        let mut number = |bytes: usize| -> Result<u64, Refused> {
-            let (taken, after) = rest.split_at_checked(bytes).ok_or(Refused::Damaged)?;
+        let mut rest = body.get(MAGIC.len()..).unwrap_or_default();
+        let mut read_int = |bytes: usize| -> Result<u64, HandshakeError> {
+            let (field, after) = rest.split_at_checked(bytes).ok_or(HandshakeError::Corrupt)?;
             rest = after;
-            Ok(taken.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+            Ok(field.iter().rev().fold(0, |read_int, byte| read_int << 8 | u64::from(*byte)))
         };
-        let versions = (number(2)? as u16, number(2)? as u16);
-        let lane = if number(1)? == 1 { Lane::Bulk } else { Lane::Prompt };
-        let (has_proof, refused) = (number(1)? == 1, number(2)? as u16);
-        let (cluster, node, expected, _features) = (number(8)?, number(8)?, number(8)?, number(8)?);
-        let wall_ns = number(8)? as i64;
+        let versions = (read_int(2)? as u16, read_int(2)? as u16);
+        let lane = if read_int(1)? == 1 { Lane::Bulk } else { Lane::LowLatency };
+        let (has_proof, rejection_code) = (read_int(1)? == 1, read_int(2)? as u16);
+        let (cluster, node, expected, _features) = (read_int(8)?, read_int(8)?, read_int(8)?, read_int(8)?);
+        let wall_ns = read_int(8)? as i64;
         let mut nonce = [0; 16];
-        nonce[..8].copy_from_slice(&number(8)?.to_le_bytes());
-        nonce[8..].copy_from_slice(&number(8)?.to_le_bytes());
-        let room = Room { request_bytes: number(4)? as u32, urgent_bytes: number(4)? as u32 };
-        let identity = Identity { cluster, node, wall_ns, room, nonce };
-        Ok(Self { versions, lane, has_proof, refused, expected, identity })
+        nonce[..8].copy_from_slice(&read_int(8)?.to_le_bytes());
+        nonce[8..].copy_from_slice(&read_int(8)?.to_le_bytes());
+        let limits = RequestLimits { request_bytes: read_int(4)? as u32, urgent_bytes: read_int(4)? as u32 };
+        let identity = Identity { cluster, node, wall_ns, limits, nonce };
+        Ok(Self { versions, lane, has_proof, rejection_code, expected_node: expected, identity })
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
-    Dialler,
-    Acceptor,
+    Client,
+    Server,
 }
 
 /// The input that the handshake expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Awaited {
-    Greeting,
+enum Expect {
+    Hello,
     /// The extension and checksum that follow the fixed part, with their total length.
-    RestOfGreeting(usize),
+    HelloTail(usize),
     Proof,
     Nothing,
 }
@@ -213,19 +214,19 @@ enum Awaited {
 /// [`output`](Self::output) and reading exactly [`bytes_needed`](Self::bytes_needed) bytes.
 pub struct Handshake {
     role: Role,
-    own: Greeting,
+    local: Hello,
     secret: Option<Secret>,
-    awaited: Awaited,
+    expect: Expect,
     output: Vec<u8>,
     /// Both encoded hello messages, the client's first.
-    said: Vec<u8>,
-    heard: Vec<u8>,
-    peer: Option<Greeting>,
+    transcript: Vec<u8>,
+    received: Vec<u8>,
+    peer: Option<Hello>,
 }
 
 /// The result of a successful handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Negotiated {
     pub lane: Lane,
     pub peer: Identity,
 }
@@ -233,22 +234,29 @@ pub struct Agreed {
 impl Handshake {
     /// Starts the client side. `expected` is the ID of the node to reach, or 0 for any node.
     pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
-        let mut handshake = Self::new(Role::Dialler, identity, secret, lane, expected);
-        handshake.output = handshake.own.bytes();
-        handshake.said = handshake.output.clone();
+        let mut handshake = Self::new(Role::Client, identity, secret, lane, expected);
+        handshake.output = handshake.local.encode();
+        handshake.transcript = handshake.output.clone();
         handshake
     }
 
     /// Starts the server side.
     pub fn accept(identity: Identity, secret: Option<Secret>) -> Self {
-        Self::new(Role::Acceptor, identity, secret, Lane::Prompt, 0)
+        Self::new(Role::Server, identity, secret, Lane::LowLatency, 0)
     }
 
     fn new(role: Role, identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
         let versions = (*VERSIONS.start(), *VERSIONS.end());
-        let own = Greeting { versions, lane, has_proof: secret.is_some(), refused: 0, expected, identity };
-        let (output, said, heard, peer) = Default::default();
-        Self { role, own, secret, awaited: Awaited::Greeting, output, said, heard, peer }
+        let local = Hello {
+            versions,
+            lane,
+            has_proof: secret.is_some(),
+            rejection_code: 0,
+            expected_node: expected,
+            identity,
+        };
+        let (output, transcript, received, peer) = Default::default();
+        Self { role, local, secret, expect: Expect::Hello, output, transcript, received, peer }
     }
 
     /// Takes the bytes to send now. They must be sent even after an error, because they may hold the
@@ -258,124 +266,126 @@ impl Handshake {
     }
 
     /// Returns the number of bytes to read next, or 0 if the handshake is complete.
-    pub fn needs(&self) -> usize {
-        match self.awaited {
-            Awaited::Greeting => FIXED_BYTES,
-            Awaited::RestOfGreeting(bytes) => bytes,
-            Awaited::Proof => PROOF_BYTES,
-            Awaited::Nothing => 0,
+    pub fn bytes_needed(&self) -> usize {
+        match self.expect {
+            Expect::Hello => FIXED_BYTES,
+            Expect::HelloTail(bytes) => bytes,
+            Expect::Proof => PROOF_BYTES,
+            Expect::Nothing => 0,
         }
     }
 
     pub fn awaits_proof(&self) -> bool {
-        self.awaited == Awaited::Proof
+        self.expect == Expect::Proof
     }
 
     /// Processes input, which must be exactly [`bytes_needed`](Self::bytes_needed) bytes long.
-    pub fn hear(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        match self.awaited {
-            Awaited::Greeting => {
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
+        match self.expect {
+            Expect::Hello => {
                 if !bytes.starts_with(MAGIC) {
-                    return Err(Refused::Foreign);
+                    return Err(HandshakeError::WrongProtocol);
                 }
-                let later = bytes.last_chunk::<4>().map_or(0, |bytes| u32::from_le_bytes(*bytes) as usize);
-                if later > LATER_BYTES_MAX {
-                    return Err(Refused::Damaged);
+                let extension_len =
+                    bytes.last_chunk::<4>().map_or(0, |bytes| u32::from_le_bytes(*bytes) as usize);
+                if extension_len > EXTENSION_BYTES_MAX {
+                    return Err(HandshakeError::Corrupt);
                 }
-                self.heard = bytes.to_vec();
-                self.awaited = Awaited::RestOfGreeting(later + CHECKSUM_BYTES);
+                self.received = bytes.to_vec();
+                self.expect = Expect::HelloTail(extension_len + CHECKSUM_BYTES);
                 Ok(())
             }
-            Awaited::RestOfGreeting(_) => {
-                self.heard.extend_from_slice(bytes);
-                let peer = Greeting::read(&self.heard)?;
+            Expect::HelloTail(_) => {
+                self.received.extend_from_slice(bytes);
+                let peer = Hello::decode(&self.received)?;
                 match self.role {
-                    Role::Dialler => self.greeted(peer),
-                    Role::Acceptor => self.greet(peer),
+                    Role::Client => self.on_server_hello(peer),
+                    Role::Server => self.on_client_hello(peer),
                 }
             }
-            Awaited::Proof => self.proven(bytes),
-            Awaited::Nothing => Err(Refused::Foreign),
+            Expect::Proof => self.verify_proof(bytes),
+            Expect::Nothing => Err(HandshakeError::WrongProtocol),
         }
     }
 
     /// Validates the client's hello and queues the server's reply.
-    fn greet(&mut self, peer: Greeting) -> Result<(), Refused> {
-        let judged = self.judge(&peer);
-        self.own.refused = judged.err().map_or(0, Refused::number);
-        if let Ok(version) = judged {
-            self.own.versions = (version, version);
+    fn on_client_hello(&mut self, peer: Hello) -> Result<(), HandshakeError> {
+        let validated = self.validate_peer(&peer);
+        self.local.rejection_code = validated.err().map_or(0, HandshakeError::number);
+        if let Ok(version) = validated {
+            self.local.versions = (version, version);
         }
-        self.own.lane = peer.lane;
-        self.output = self.own.bytes();
-        judged?;
-        self.said = [std::mem::take(&mut self.heard), self.output.clone()].concat();
+        self.local.lane = peer.lane;
+        self.output = self.local.encode();
+        validated?;
+        self.transcript = [std::mem::take(&mut self.received), self.output.clone()].concat();
         self.peer = Some(peer);
-        self.awaited = Awaited::Nothing;
+        self.expect = Expect::Nothing;
         if let Some(secret) = &self.secret {
-            self.output.extend_from_slice(proof(secret, Role::Acceptor, &self.said).as_ref());
-            self.awaited = Awaited::Proof;
+            self.output.extend_from_slice(proof(secret, Role::Server, &self.transcript).as_ref());
+            self.expect = Expect::Proof;
         }
         Ok(())
     }
 
     /// Checks that the peer is compatible and returns the protocol version to use.
-    fn judge(&self, peer: &Greeting) -> Result<u16, Refused> {
-        let own = &self.own;
-        let version = own.versions.1.min(peer.versions.1);
+    fn validate_peer(&self, peer: &Hello) -> Result<u16, HandshakeError> {
+        let local = &self.local;
+        let version = local.versions.1.min(peer.versions.1);
         let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
-        if version < own.versions.0.max(peer.versions.0) {
-            Err(Refused::Version)
-        } else if differ(own.identity.cluster, peer.identity.cluster) {
-            Err(Refused::Cluster)
-        } else if peer.expected != 0 && peer.expected != own.identity.node {
-            Err(Refused::Node)
-        } else if own.has_proof != peer.has_proof {
-            Err(Refused::Unproven)
-        } else if own.identity.wall_ns.abs_diff(peer.identity.wall_ns) > CLOCKS_APART_MAX_NS {
-            Err(Refused::Clock)
+        if version < local.versions.0.max(peer.versions.0) {
+            Err(HandshakeError::Version)
+        } else if differ(local.identity.cluster, peer.identity.cluster) {
+            Err(HandshakeError::Cluster)
+        } else if peer.expected_node != 0 && peer.expected_node != local.identity.node {
+            Err(HandshakeError::Node)
+        } else if local.has_proof != peer.has_proof {
+            Err(HandshakeError::MissingSecret)
+        } else if local.identity.wall_ns.abs_diff(peer.identity.wall_ns) > CLOCK_SKEW_MAX_NS {
+            Err(HandshakeError::Clock)
         } else {
             Ok(version)
         }
     }
 
     /// Validates the server's reply.
-    fn greeted(&mut self, peer: Greeting) -> Result<(), Refused> {
-        if peer.refused != 0 {
-            return Err(Refused::from_number(peer.refused));
+    fn on_server_hello(&mut self, peer: Hello) -> Result<(), HandshakeError> {
+        if peer.rejection_code != 0 {
+            return Err(HandshakeError::from_number(peer.rejection_code));
         }
-        self.judge(&peer)?;
-        self.said.append(&mut self.heard);
+        self.validate_peer(&peer)?;
+        self.transcript.append(&mut self.received);
         self.peer = Some(peer);
-        self.awaited = if self.secret.is_some() { Awaited::Proof } else { Awaited::Nothing };
+        self.expect = if self.secret.is_some() { Expect::Proof } else { Expect::Nothing };
         Ok(())
     }
 
-    fn proven(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        let secret = self.secret.as_ref().ok_or(Refused::Unproven)?;
-        let other = if self.role == Role::Dialler { Role::Acceptor } else { Role::Dialler };
-        hmac::verify(&secret.0, &proven_by(other, &self.said), bytes).map_err(|_| Refused::Secret)?;
-        if self.role == Role::Dialler {
-            self.output = proof(secret, Role::Dialler, &self.said).as_ref().to_vec();
+    fn verify_proof(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
+        let secret = self.secret.as_ref().ok_or(HandshakeError::MissingSecret)?;
+        let other = if self.role == Role::Client { Role::Server } else { Role::Client };
+        hmac::verify(&secret.0, &proof_input(other, &self.transcript), bytes)
+            .map_err(|_| HandshakeError::Secret)?;
+        if self.role == Role::Client {
+            self.output = proof(secret, Role::Client, &self.transcript).as_ref().to_vec();
         }
-        self.awaited = Awaited::Nothing;
+        self.expect = Expect::Nothing;
         Ok(())
     }
 
     /// Returns the result, or `None` if the handshake is not complete.
-    pub fn agreed(self) -> Option<Agreed> {
-        let peer = self.peer.filter(|_| self.awaited == Awaited::Nothing)?;
-        Some(Agreed { lane: peer.lane, peer: peer.identity })
+    pub fn finish(self) -> Option<Negotiated> {
+        let peer = self.peer.filter(|_| self.expect == Expect::Nothing)?;
+        Some(Negotiated { lane: peer.lane, peer: peer.identity })
     }
 }
 
-fn proven_by(role: Role, said: &[u8]) -> Vec<u8> {
-    let role: &[u8] = if role == Role::Dialler { b"dialler " } else { b"acceptor" };
-    [role, said].concat()
+fn proof_input(role: Role, transcript: &[u8]) -> Vec<u8> {
+    let role: &[u8] = if role == Role::Client { b"dialler " } else { b"acceptor" };
+    [role, transcript].concat()
 }
 
-fn proof(secret: &Secret, role: Role, said: &[u8]) -> hmac::Tag {
-    hmac::sign(&secret.0, &proven_by(role, said))
+fn proof(secret: &Secret, role: Role, transcript: &[u8]) -> hmac::Tag {
+    hmac::sign(&secret.0, &proof_input(role, transcript))
 }
 
 #[cfg(test)]
@@ -384,8 +394,8 @@ mod tests {
     use super::*;
 
     fn identity(cluster: u64, node: u64) -> Identity {
-        let room = Room { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
-        Identity { cluster, node, wall_ns: 1_000, room, nonce: [node as u8; 16] }
+        let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
+        Identity { cluster, node, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
     }
 
     fn secret(text: &str) -> Option<Secret> {
@@ -394,99 +404,109 @@ mod tests {
 
     /// Runs both sides until neither makes progress and returns their results. `flipped_bit` selects a bit to
     /// corrupt in the client's input.
-    fn meet(mut sides: [Handshake; 2], altered: Option<usize>) -> [Result<Agreed, Refused>; 2] {
+    fn run_handshake(
+        mut sides: [Handshake; 2],
+        flipped_bit: Option<usize>,
+    ) -> [Result<Negotiated, HandshakeError>; 2] {
         let mut pipes: [Vec<u8>; 2] = Default::default();
-        let mut refused = [None, None];
-        let mut heard = 0;
+        let mut errors = [None, None];
+        let mut received = 0;
         loop {
-            let mut is_moving = false;
+            let mut made_progress = false;
             for side in 0..2 {
                 let output = sides[side].output();
-                is_moving |= !output.is_empty();
+                made_progress |= !output.is_empty();
                 pipes[side].extend(output);
-                let needs = sides[side].needs();
-                if refused[side].is_some() || needs == 0 || pipes[1 - side].len() < needs {
+                let needed = sides[side].bytes_needed();
+                if errors[side].is_some() || needed == 0 || pipes[1 - side].len() < needed {
                     continue;
                 }
-                let mut bytes: Vec<u8> = pipes[1 - side].drain(..needs).collect();
+                let mut bytes: Vec<u8> = pipes[1 - side].drain(..needed).collect();
                 if side == 0 {
-                    if let Some(bit) = altered
-                        && (heard..heard + needs).contains(&(bit / 8))
+                    if let Some(bit) = flipped_bit
+                        && (received..received + needed).contains(&(bit / 8))
                     {
-                        bytes[bit / 8 - heard] ^= 1 << (bit % 8);
+                        bytes[bit / 8 - received] ^= 1 << (bit % 8);
                     }
-                    heard += needs;
+                    received += needed;
                 }
-                refused[side] = sides[side].hear(&bytes).err();
-                is_moving = true;
+                errors[side] = sides[side].receive(&bytes).err();
+                made_progress = true;
             }
-            if !is_moving {
-                let silent = Refused::Foreign;
-                let [dialler, acceptor] = sides;
-                let [of_dialler, of_acceptor] = refused;
-                return [(dialler, of_dialler), (acceptor, of_acceptor)]
-                    .map(|(side, refused)| refused.map_or_else(|| side.agreed().ok_or(silent), Err));
+            if !made_progress {
+                let incomplete = HandshakeError::WrongProtocol;
+                let [client, server] = sides;
+                let [client_error, server_error] = errors;
+                return [(client, client_error), (server, server_error)]
+                    .map(|(side, errors)| errors.map_or_else(|| side.finish().ok_or(incomplete), Err));
             }
         }
     }
 
-    fn check(dialler: (u64, u64, &str, u64), acceptor: (u64, u64, &str), want: Option<Refused>) {
-        let (cluster, node, words, expected) = dialler;
-        let dial = Handshake::dial(identity(cluster, node), secret(words), Lane::Bulk, expected);
-        let accept = Handshake::accept(identity(acceptor.0, acceptor.1), secret(acceptor.2));
-        let [dialled, accepted] = meet([dial, accept], None);
+    fn check(client: (u64, u64, &str, u64), server: (u64, u64, &str), want: Option<HandshakeError>) {
+        let (cluster, node, secret_text, expected) = client;
+        let dial = Handshake::dial(identity(cluster, node), secret(secret_text), Lane::Bulk, expected);
+        let accept = Handshake::accept(identity(server.0, server.1), secret(server.2));
+        let [client_result, server_result] = run_handshake([dial, accept], None);
         match want {
             None => {
-                assert_eq!(dialled.unwrap().peer, identity(acceptor.0, acceptor.1));
-                assert_eq!(accepted, Ok(Agreed { lane: Lane::Bulk, peer: identity(cluster, node) }));
+                assert_eq!(client_result.unwrap().peer, identity(server.0, server.1));
+                assert_eq!(server_result, Ok(Negotiated { lane: Lane::Bulk, peer: identity(cluster, node) }));
             }
-            Some(refused) => {
-                assert_eq!(dialled, Err(refused));
-                assert!(accepted.is_err());
+            Some(error) => {
+                assert_eq!(client_result, Err(error));
+                assert!(server_result.is_err());
             }
         }
     }
 
     #[test]
-    fn who_belongs_together_meets_and_others_hear_why_not() {
+    fn handshake_checks_cluster_node_and_secret() {
         check((7, 1, "", 2), (7, 2, ""), None);
         check((7, 1, "secret", 2), (7, 2, "secret"), None);
         check((0, 0, "secret", 0), (7, 2, "secret"), None);
-        check((7, 1, "", 0), (8, 2, ""), Some(Refused::Cluster));
-        check((7, 1, "", 3), (7, 2, ""), Some(Refused::Node));
-        check((7, 1, "secret", 2), (7, 2, ""), Some(Refused::Unproven));
-        check((7, 1, "", 2), (7, 2, "secret"), Some(Refused::Unproven));
-        check((7, 1, "secret", 2), (7, 2, "other"), Some(Refused::Secret));
+        check((7, 1, "", 0), (8, 2, ""), Some(HandshakeError::Cluster));
+        check((7, 1, "", 3), (7, 2, ""), Some(HandshakeError::Node));
+        check((7, 1, "secret", 2), (7, 2, ""), Some(HandshakeError::MissingSecret));
+        check((7, 1, "", 2), (7, 2, "secret"), Some(HandshakeError::MissingSecret));
+        check((7, 1, "secret", 2), (7, 2, "other"), Some(HandshakeError::Secret));
     }
 
     #[test]
-    fn clocks_that_are_far_apart_and_versions_without_overlap_are_refused() {
+    fn clock_skew_and_version_mismatch_are_rejected() {
         let accept = || Handshake::accept(identity(7, 2), None);
-        let late = Identity { wall_ns: 301_000_000_000, ..identity(7, 1) };
-        let [dialled, _] = meet([Handshake::dial(late, None, Lane::Prompt, 2), accept()], None);
-        assert_eq!(dialled, Err(Refused::Clock));
-        let mut dial = Handshake::dial(identity(7, 1), None, Lane::Prompt, 2);
-        dial.own.versions = (2, 3);
-        dial.output = dial.own.bytes();
-        assert_eq!(meet([dial, accept()], None)[0], Err(Refused::Version));
+        let skewed = Identity { wall_ns: 301_000_000_000, ..identity(7, 1) };
+        let [client_result, _] =
+            run_handshake([Handshake::dial(skewed, None, Lane::LowLatency, 2), accept()], None);
+        assert_eq!(client_result, Err(HandshakeError::Clock));
+        let mut dial = Handshake::dial(identity(7, 1), None, Lane::LowLatency, 2);
+        dial.local.versions = (2, 3);
+        dial.output = dial.local.encode();
+        assert_eq!(run_handshake([dial, accept()], None)[0], Err(HandshakeError::Version));
     }
 
     #[test]
-    fn no_flipped_bit_of_an_answer_is_taken() {
+    fn bit_flips_in_the_server_reply_are_detected() {
         for bit in 0..(FIXED_BYTES + CHECKSUM_BYTES + PROOF_BYTES) * 8 {
-            let dial = Handshake::dial(identity(7, 1), secret("s"), Lane::Prompt, 2);
+            let dial = Handshake::dial(identity(7, 1), secret("s"), Lane::LowLatency, 2);
             let accept = Handshake::accept(identity(7, 2), secret("s"));
-            assert!(meet([dial, accept], Some(bit))[0].is_err(), "bit {bit}");
+            assert!(run_handshake([dial, accept], Some(bit))[0].is_err(), "bit {bit}");
         }
     }
 
     #[test]
-    fn a_greeting_has_these_bytes_and_later_ones_may_be_longer() {
+    fn hello_encoding_is_stable_and_extensible() {
         let versions = (1, 1);
         let identity = identity(0x0102, 3);
-        let greeting =
-            Greeting { versions, lane: Lane::Bulk, has_proof: true, refused: 0, expected: 9, identity };
-        let bytes = greeting.bytes();
+        let hello = Hello {
+            versions,
+            lane: Lane::Bulk,
+            has_proof: true,
+            rejection_code: 0,
+            expected_node: 9,
+            identity,
+        };
+        let bytes = hello.encode();
         let mut want = b"TIDEMARK\x01\0\x01\0\x01\x01\0\0".to_vec();
         for number in [0x0102u64, 3, 9, 0, 1_000] {
             want.extend(number.to_le_bytes());
@@ -495,11 +515,11 @@ mod tests {
         want.extend(b"\0\0\x10\0\0\0\x01\0\0\0\0\0");
         want.extend([225, 187, 36, 231]);
         assert_eq!(bytes, want);
-        assert_eq!(Greeting::read(&bytes), Ok(greeting.clone()));
+        assert_eq!(Hello::decode(&bytes), Ok(hello.clone()));
 
         let mut longer = bytes[..FIXED_BYTES - 4].to_vec();
         longer.extend(b"\x05\0\0\0later");
         longer.extend(crc32c::crc32c(&longer).to_le_bytes());
-        assert_eq!(Greeting::read(&longer), Ok(greeting));
+        assert_eq!(Hello::decode(&longer), Ok(hello));
     }
 }

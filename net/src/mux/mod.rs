@@ -33,83 +33,83 @@ use std::fmt;
 
 /// The reason that a connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum CloseReason {
     /// The peer is shutting down or no longer needs the connection.
-    Leaving,
+    GoingAway,
     /// A checksum did not match.
-    Damaged,
+    Corrupt,
     /// A frame was invalid or unexpected.
     Malformed,
     /// The sender exceeded its flow control window.
-    Overdrawn,
+    WindowExceeded,
     /// The peer did not reply to a PING in time.
-    Silent,
+    TimedOut,
     /// A code from a later protocol version.
     Other(u32),
 }
 
-impl Reason {
+impl CloseReason {
     pub fn number(self) -> u32 {
         match self {
-            Self::Leaving => 1,
-            Self::Damaged => 2,
+            Self::GoingAway => 1,
+            Self::Corrupt => 2,
             Self::Malformed => 3,
-            Self::Overdrawn => 4,
-            Self::Silent => 5,
+            Self::WindowExceeded => 4,
+            Self::TimedOut => 5,
             Self::Other(number) => number,
         }
     }
 
     pub fn from_number(number: u32) -> Self {
-        let known = [Self::Leaving, Self::Damaged, Self::Malformed, Self::Overdrawn, Self::Silent];
+        let known = [Self::GoingAway, Self::Corrupt, Self::Malformed, Self::WindowExceeded, Self::TimedOut];
         known.into_iter().find(|reason| reason.number() == number).unwrap_or(Self::Other(number))
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Leaving => f.write_str("the peer is not accepting new calls"),
-            Self::Damaged => f.write_str("frame checksum mismatch"),
+            Self::GoingAway => f.write_str("the peer is not accepting new calls"),
+            Self::Corrupt => f.write_str("frame checksum mismatch"),
             Self::Malformed => f.write_str("invalid or unexpected frame"),
-            Self::Overdrawn => f.write_str("flow control window exceeded"),
-            Self::Silent => f.write_str("the peer did not respond for ten seconds"),
+            Self::WindowExceeded => f.write_str("flow control window exceeded"),
+            Self::TimedOut => f.write_str("the peer did not respond for ten seconds"),
             Self::Other(number) => write!(f, "connection closed with unknown code {number}"),
         }
     }
 }
 
-impl std::error::Error for Reason {}
+impl std::error::Error for CloseReason {}
 
 /// The reason that a call ended without a complete response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ResetCode {
     /// The client canceled the call, or its deadline passed.
-    GivenUp,
+    Canceled,
     /// The server has no memory for the request right now. The call was not started.
     Busy,
     /// The server does not know the method. The call was not started.
     Unsupported,
     /// The server started the call but did not complete the response.
-    Broken,
+    Aborted,
     /// The request is larger than the entire pool, so a retry cannot succeed. The call was not started.
     TooLarge,
 }
 
-impl Refusal {
+impl ResetCode {
     pub fn number(self) -> u32 {
         match self {
-            Self::GivenUp => 1,
+            Self::Canceled => 1,
             Self::Busy => 2,
             Self::Unsupported => 3,
-            Self::Broken => 4,
+            Self::Aborted => 4,
             Self::TooLarge => 5,
         }
     }
 
     /// Decodes a reset code. Unknown codes from later protocol versions map to `Aborted`.
     pub fn from_number(number: u32) -> Self {
-        let known = [Self::GivenUp, Self::Busy, Self::Unsupported, Self::TooLarge];
-        known.into_iter().find(|refusal| refusal.number() == number).unwrap_or(Self::Broken)
+        let known = [Self::Canceled, Self::Busy, Self::Unsupported, Self::TooLarge];
+        known.into_iter().find(|code| code.number() == number).unwrap_or(Self::Aborted)
     }
 }

@@ -5,15 +5,15 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::client::{Asking, Heard, Question};
+use super::client::{ClientEvent, ClientState, OutgoingRequest};
 use super::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
-use super::handshake::Room;
-use super::server::{Asked, Serving};
-use super::{Reason, Refusal};
+use super::handshake::RequestLimits;
+use super::server::{ServerEvent, ServerState};
+use super::{CloseReason, ResetCode};
 
-const ROOM: Room = Room { request_bytes: 150_000, urgent_bytes: 20_000 };
+const LIMITS: RequestLimits = RequestLimits { request_bytes: 150_000, urgent_bytes: 20_000 };
 /// Number of response bytes that the client may buffer.
-const ANSWER_ROOM: u32 = 10_000;
+const RESPONSE_WINDOW: u32 = 10_000;
 
 struct Random(u64);
 
@@ -25,301 +25,312 @@ impl Random {
 }
 
 /// Returns a byte pattern that identifies a request or a response chunk.
-fn content(call: u16, piece: usize, length: usize) -> Vec<u8> {
+fn content(call: u16, chunk: usize, length: usize) -> Vec<u8> {
     let block: Vec<u8> =
-        (0..=255).map(|at: u8| at.wrapping_mul(31) ^ call as u8 ^ (piece << 3) as u8).collect();
+        (0..=255).map(|at: u8| at.wrapping_mul(31) ^ call as u8 ^ (chunk << 3) as u8).collect();
     let mut bytes = block.repeat(length / block.len() + 1);
     bytes.truncate(length);
     bytes
 }
 
 /// Returns the chunk lengths of the response to a call.
-fn answer_of(call: u16) -> Vec<usize> {
+fn response_lengths(call: u16) -> Vec<usize> {
     let mut random = Random(u64::from(call));
     (0..random.below(5)).map(|_| [1, 100, 9_999, 80_000][random.below(4)]).collect()
 }
 
 /// The client's record of an open call.
-struct Open {
+struct ClientCall {
     call: u16,
-    pieces: Vec<usize>,
-    piece: Vec<u8>,
+    chunks: Vec<usize>,
+    chunk: Vec<u8>,
 }
 
 /// The server's record of an open call.
-struct Work {
+struct ServerCall {
     call: u16,
     size: usize,
     request: Vec<u8>,
-    pieces: VecDeque<Vec<u8>>,
+    chunks: VecDeque<Vec<u8>>,
 }
 
 struct Pair {
     random: Random,
-    asking: Asking,
-    serving: Serving,
-    open: HashMap<u32, Open>,
-    work: HashMap<u32, Work>,
+    client: ClientState,
+    server: ServerState,
+    client_calls: HashMap<u32, ClientCall>,
+    server_calls: HashMap<u32, ServerCall>,
     calls: u16,
-    answered: usize,
-    given_up: usize,
-    refused: usize,
+    completed: usize,
+    canceled: usize,
+    rejected: usize,
     now_ms: u64,
     /// Position of a bit to flip in the stream from the server to the client.
-    altered: Option<usize>,
-    passed: usize,
+    flipped_bit: Option<usize>,
+    delivered_bytes: usize,
 }
 
 impl Pair {
     fn new(seed: u64) -> Self {
         Self {
             random: Random(seed),
-            asking: Asking::new(ROOM, 0),
-            serving: Serving::new(ROOM, 0),
-            open: HashMap::new(),
-            work: HashMap::new(),
+            client: ClientState::new(LIMITS, 0),
+            server: ServerState::new(LIMITS, 0),
+            client_calls: HashMap::new(),
+            server_calls: HashMap::new(),
             calls: 0,
-            answered: 0,
-            given_up: 0,
-            refused: 0,
+            completed: 0,
+            canceled: 0,
+            rejected: 0,
             now_ms: 0,
-            altered: None,
-            passed: 0,
+            flipped_bit: None,
+            delivered_bytes: 0,
         }
     }
 
-    fn ask(&mut self) {
+    fn start_call(&mut self) {
         self.calls += 1;
         let is_urgent = self.random.below(4) == 0;
         let size = [0, 10, 5_000, 70_000, 200_000][self.random.below(if is_urgent { 3 } else { 5 })];
         let body = content(self.calls, 0, size);
-        let question = Question { call: self.calls, is_urgent, body, ends_ms: None, room: ANSWER_ROOM };
-        let stream = self.asking.ask(question).unwrap();
-        self.open.insert(stream, Open { call: self.calls, pieces: Vec::new(), piece: Vec::new() });
+        let request =
+            OutgoingRequest { call: self.calls, is_urgent, body, deadline_ms: None, window: RESPONSE_WINDOW };
+        let stream = self.client.start_call(request).unwrap();
+        self.client_calls
+            .insert(stream, ClientCall { call: self.calls, chunks: Vec::new(), chunk: Vec::new() });
     }
 
-    fn give_up(&mut self) {
-        if let Some(stream) = self.open.keys().min().copied() {
-            self.asking.give_up(stream);
-            self.open.remove(&stream);
-            self.given_up += 1;
+    fn cancel_oldest(&mut self) {
+        if let Some(stream) = self.client_calls.keys().min().copied() {
+            self.client.cancel(stream);
+            self.client_calls.remove(&stream);
+            self.canceled += 1;
         }
     }
 
     /// Delivers a random number of bytes to the server and handles its events.
-    fn carry_requests(&mut self) -> Result<(), Reason> {
-        self.asking.fill(self.now_ms);
-        let space = self.serving.wire.space();
+    fn deliver_requests(&mut self) -> Result<(), CloseReason> {
+        self.client.write_frames(self.now_ms);
+        let space = self.server.wire.read_buffer();
         assert!(space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX), "memory is bounded");
-        let count = self.random.below(200_000).min(space.len()).min(self.asking.wire.unsent().len());
-        space[..count].copy_from_slice(&self.asking.wire.unsent()[..count]);
-        self.asking.wire.sent(count);
-        self.serving.wire.filled(count, self.now_ms);
-        while let Some(asked) = self.serving.hear()? {
-            let bytes = self.serving.payload();
-            let stream = match asked {
-                Asked::Call { stream, call, size } => {
-                    let work =
-                        Work { call, size: size as usize, request: bytes.to_vec(), pieces: VecDeque::new() };
-                    self.work.insert(stream, work);
+        let count = self.random.below(200_000).min(space.len()).min(self.client.wire.unsent().len());
+        space[..count].copy_from_slice(&self.client.wire.unsent()[..count]);
+        self.client.wire.mark_sent(count);
+        self.server.wire.mark_received(count, self.now_ms);
+        while let Some(event) = self.server.next_event()? {
+            let bytes = self.server.payload();
+            let stream = match event {
+                ServerEvent::Call { stream, call, size } => {
+                    let work = ServerCall {
+                        call,
+                        size: size as usize,
+                        request: bytes.to_vec(),
+                        chunks: VecDeque::new(),
+                    };
+                    self.server_calls.insert(stream, work);
                     if call % 50 == 0 {
-                        self.serving.end(stream, Some(Refusal::Busy));
-                        self.work.remove(&stream);
+                        self.server.end(stream, Some(ResetCode::Busy));
+                        self.server_calls.remove(&stream);
                         continue;
                     }
                     stream
                 }
-                Asked::Request { stream } => {
-                    self.work.get_mut(&stream).unwrap().request.extend_from_slice(bytes);
+                ServerEvent::RequestData { stream } => {
+                    self.server_calls.get_mut(&stream).unwrap().request.extend_from_slice(bytes);
                     stream
                 }
-                Asked::GivenUp { stream } => {
-                    self.serving.end(stream, Some(Refusal::GivenUp));
-                    self.work.remove(&stream);
+                ServerEvent::Canceled { stream } => {
+                    self.server.end(stream, Some(ResetCode::Canceled));
+                    self.server_calls.remove(&stream);
                     continue;
                 }
-                Asked::Leaving(_) => continue,
+                ServerEvent::GoAway(_) => continue,
             };
-            let work = self.work.get_mut(&stream).unwrap();
+            let work = self.server_calls.get_mut(&stream).unwrap();
             if work.request.len() == work.size {
                 assert_eq!(
                     work.request,
                     content(work.call, 0, work.size),
                     "request bytes differ from those sent"
                 );
-                let pieces = answer_of(work.call).into_iter().enumerate();
-                work.pieces = pieces.map(|(at, length)| content(work.call, at + 1, length)).collect();
+                let chunks = response_lengths(work.call).into_iter().enumerate();
+                work.chunks = chunks.map(|(at, length)| content(work.call, at + 1, length)).collect();
                 work.size = usize::MAX;
             }
         }
         Ok(())
     }
 
-    fn answer(&mut self) {
-        let ready = self.work.iter().filter(|(_, work)| work.size == usize::MAX).map(|(stream, _)| *stream);
+    fn respond(&mut self) {
+        let ready =
+            self.server_calls.iter().filter(|(_, work)| work.size == usize::MAX).map(|(stream, _)| *stream);
         let mut ready: Vec<u32> = ready.collect();
         ready.sort_unstable();
         for stream in ready {
-            if self.serving.is_full(stream) || self.random.below(3) == 0 {
+            if self.server.is_full(stream) || self.random.below(3) == 0 {
                 continue;
             }
-            match self.work.get_mut(&stream).unwrap().pieces.pop_front() {
-                Some(piece) => assert!(self.serving.send(stream, piece)),
+            match self.server_calls.get_mut(&stream).unwrap().chunks.pop_front() {
+                Some(chunk) => assert!(self.server.send(stream, chunk)),
                 None => {
-                    self.serving.end(stream, None);
-                    self.work.remove(&stream);
+                    self.server.end(stream, None);
+                    self.server_calls.remove(&stream);
                 }
             }
         }
     }
 
     /// Delivers a random number of bytes to the client and handles its events.
-    fn carry_answers(&mut self) -> Result<(), Reason> {
-        self.serving.fill(self.now_ms);
-        self.serving.take_drained();
-        let space = self.asking.wire.space();
-        let count = self.random.below(200_000).min(space.len()).min(self.serving.wire.unsent().len());
-        space[..count].copy_from_slice(&self.serving.wire.unsent()[..count]);
-        if let Some(bit) = self.altered
-            && (self.passed..self.passed + count).contains(&(bit / 8))
+    fn deliver_responses(&mut self) -> Result<(), CloseReason> {
+        self.server.write_frames(self.now_ms);
+        self.server.take_drained();
+        let space = self.client.wire.read_buffer();
+        let count = self.random.below(200_000).min(space.len()).min(self.server.wire.unsent().len());
+        space[..count].copy_from_slice(&self.server.wire.unsent()[..count]);
+        if let Some(bit) = self.flipped_bit
+            && (self.delivered_bytes..self.delivered_bytes + count).contains(&(bit / 8))
         {
-            space[bit / 8 - self.passed] ^= 1 << (bit % 8);
+            space[bit / 8 - self.delivered_bytes] ^= 1 << (bit % 8);
         }
-        self.passed += count;
-        self.serving.wire.sent(count);
-        self.asking.wire.filled(count, self.now_ms);
-        while let Some(heard) = self.asking.hear()? {
-            match heard {
-                Heard::Answer { stream, is_piece, is_last } => {
-                    let open = self.open.get_mut(&stream).unwrap();
-                    open.piece.extend_from_slice(self.asking.payload());
-                    if is_piece && !open.piece.is_empty() {
-                        let want = content(open.call, open.pieces.len() + 1, open.piece.len());
-                        assert!(open.piece == want, "chunk bytes differ from those sent");
-                        open.pieces.push(open.piece.len());
-                        open.piece.clear();
+        self.delivered_bytes += count;
+        self.server.wire.mark_sent(count);
+        self.client.wire.mark_received(count, self.now_ms);
+        while let Some(event) = self.client.next_event()? {
+            match event {
+                ClientEvent::Response { stream, ends_chunk, is_last } => {
+                    let open = self.client_calls.get_mut(&stream).unwrap();
+                    open.chunk.extend_from_slice(self.client.payload());
+                    if ends_chunk && !open.chunk.is_empty() {
+                        let want = content(open.call, open.chunks.len() + 1, open.chunk.len());
+                        assert!(open.chunk == want, "chunk bytes differ from those sent");
+                        open.chunks.push(open.chunk.len());
+                        open.chunk.clear();
                     }
                     if is_last {
-                        assert_eq!(open.pieces, answer_of(open.call), "response has the wrong chunks");
-                        self.open.remove(&stream);
-                        self.answered += 1;
+                        assert_eq!(open.chunks, response_lengths(open.call), "response has the wrong chunks");
+                        self.client_calls.remove(&stream);
+                        self.completed += 1;
                     } else {
-                        self.asking.allow(stream, ANSWER_ROOM);
+                        self.client.grant_credit(stream, RESPONSE_WINDOW);
                     }
                 }
-                Heard::Refused { stream, refusal } => {
-                    let open = self.open.remove(&stream).unwrap();
-                    assert_eq!((refusal, open.call % 50), (Refusal::Busy, 0));
-                    self.refused += 1;
+                ClientEvent::Reset { stream, code } => {
+                    let open = self.client_calls.remove(&stream).unwrap();
+                    assert_eq!((code, open.call % 50), (ResetCode::Busy, 0));
+                    self.rejected += 1;
                 }
-                Heard::Leaving(_) => {}
+                ClientEvent::GoAway(_) => {}
             }
         }
         Ok(())
     }
 
-    fn step(&mut self, may_ask: bool) -> Result<(), Reason> {
+    fn step(&mut self, may_start_calls: bool) -> Result<(), CloseReason> {
         self.now_ms += 1;
-        match self.random.below(if may_ask { 34 } else { 30 }) {
-            0..10 => self.carry_requests(),
-            10..20 => self.carry_answers(),
+        match self.random.below(if may_start_calls { 34 } else { 30 }) {
+            0..10 => self.deliver_requests(),
+            10..20 => self.deliver_responses(),
             20..30 => {
-                self.answer();
+                self.respond();
                 Ok(())
             }
             30 => {
-                self.give_up();
+                self.cancel_oldest();
                 Ok(())
             }
             _ => {
-                self.ask();
+                self.start_call();
                 Ok(())
             }
         }
     }
 
     /// Runs without starting new calls until all calls have ended.
-    fn finish(&mut self) -> Result<(), Reason> {
+    fn finish(&mut self) -> Result<(), CloseReason> {
         for _ in 0..200_000 {
-            if !self.asking.is_busy() && !self.serving.is_busy() {
+            if !self.client.is_busy() && !self.server.is_busy() {
                 return Ok(());
             }
             self.step(false)?;
         }
-        panic!("deadlock: {} calls open on the client, {} on the server", self.open.len(), self.work.len());
+        panic!(
+            "deadlock: {} calls open on the client, {} on the server",
+            self.client_calls.len(),
+            self.server_calls.len()
+        );
     }
 }
 
 #[test]
-fn every_call_ends_once_with_its_own_bytes_whatever_the_seed() {
+fn every_call_ends_once_with_the_right_bytes() {
     for seed in 0..20 {
         let mut pair = Pair::new(seed);
         for _ in 0..3_000 {
             pair.step(true).unwrap();
         }
         pair.finish().unwrap();
-        assert!(pair.open.is_empty() && pair.work.is_empty(), "seed {seed}");
-        let ended = pair.answered + pair.given_up + pair.refused;
+        assert!(pair.client_calls.is_empty() && pair.server_calls.is_empty(), "seed {seed}");
+        let ended = pair.completed + pair.canceled + pair.rejected;
         assert_eq!(ended, usize::from(pair.calls), "seed {seed}");
-        assert!(pair.answered > 100 && pair.given_up > 10 && pair.refused > 0, "seed {seed}");
+        assert!(pair.completed > 100 && pair.canceled > 10 && pair.rejected > 0, "seed {seed}");
     }
 }
 
 #[test]
-fn altered_bytes_end_the_connection_and_are_never_delivered() {
+fn corrupt_bytes_close_the_connection_undelivered() {
     for at in 0..100 {
         let mut pair = Pair::new(7);
-        pair.altered = Some(at * 4_013);
+        pair.flipped_bit = Some(at * 4_013);
         let done = (0..400).try_for_each(|_| pair.step(true));
-        assert!(done.is_err() || pair.passed * 8 <= at * 4_013, "bit {}", at * 4_013);
+        assert!(done.is_err() || pair.delivered_bytes * 8 <= at * 4_013, "bit {}", at * 4_013);
     }
 }
 
 #[test]
-fn an_urgent_call_passes_what_fills_the_connection() {
-    let mut asking = Asking::new(ROOM, 0);
-    let question = |call, is_urgent, bytes| Question {
+fn urgent_call_overtakes_large_requests() {
+    let mut client = ClientState::new(LIMITS, 0);
+    let request = |call, is_urgent, bytes| OutgoingRequest {
         call,
         is_urgent,
         body: vec![1; bytes],
-        ends_ms: None,
-        room: ANSWER_ROOM,
+        deadline_ms: None,
+        window: RESPONSE_WINDOW,
     };
-    asking.ask(question(1, false, 140_000)).unwrap();
-    asking.ask(question(2, false, 140_000)).unwrap();
-    asking.fill(0);
-    let before = asking.wire.unsent().len();
+    client.start_call(request(1, false, 140_000)).unwrap();
+    client.start_call(request(2, false, 140_000)).unwrap();
+    client.write_frames(0);
+    let before = client.wire.unsent().len();
     assert!(before < 2 * PAYLOAD_BYTES_MAX, "the output buffer exceeds its limit");
-    asking.ask(question(3, true, 100)).unwrap();
-    asking.wire.sent(before);
-    asking.fill(0);
+    client.start_call(request(3, true, 100)).unwrap();
+    client.wire.mark_sent(before);
+    client.write_frames(0);
     // Byte 6 of the first frame's header is the method number.
-    assert_eq!(asking.wire.unsent()[6], 3);
+    assert_eq!(client.wire.unsent()[6], 3);
 }
 
 #[test]
-fn a_side_that_says_nothing_is_asked_and_then_given_up() {
-    let mut asking = Asking::new(ROOM, 0);
-    assert!(asking.wire.tick(500, true).is_ok());
-    asking.fill(500);
-    assert!(asking.wire.unsent().is_empty());
-    assert!(asking.wire.tick(1_000, true).is_ok());
-    asking.fill(1_000);
-    assert_eq!(asking.wire.unsent().len(), HEADER_BYTES, "a PING");
-    assert!(asking.wire.tick(10_999, true).is_ok());
-    assert_eq!(asking.wire.silent_ms(4_000), 3_000);
-    assert_eq!(asking.wire.tick(11_000, true), Err(Reason::Silent));
+fn unresponsive_peer_is_pinged_and_then_times_out() {
+    let mut client = ClientState::new(LIMITS, 0);
+    assert!(client.wire.tick(500, true).is_ok());
+    client.write_frames(500);
+    assert!(client.wire.unsent().is_empty());
+    assert!(client.wire.tick(1_000, true).is_ok());
+    client.write_frames(1_000);
+    assert_eq!(client.wire.unsent().len(), HEADER_BYTES, "a PING");
+    assert!(client.wire.tick(10_999, true).is_ok());
+    assert_eq!(client.wire.silent_ms(4_000), 3_000);
+    assert_eq!(client.wire.tick(11_000, true), Err(CloseReason::TimedOut));
 
     // A PONG resets the timeout.
-    let mut serving = Serving::new(ROOM, 0);
-    let ping = asking.wire.unsent().to_vec();
-    serving.wire.space()[..ping.len()].copy_from_slice(&ping);
-    serving.wire.filled(ping.len(), 0);
-    assert_eq!(serving.hear(), Ok(None));
-    serving.fill(0);
-    let pong = serving.wire.unsent().to_vec();
-    asking.wire.space()[..pong.len()].copy_from_slice(&pong);
-    asking.wire.filled(pong.len(), 11_000);
-    assert_eq!(asking.hear(), Ok(None));
-    assert!(asking.wire.tick(11_500, true).is_ok() && asking.wire.silent_ms(11_500) == 0);
+    let mut server = ServerState::new(LIMITS, 0);
+    let ping = client.wire.unsent().to_vec();
+    server.wire.read_buffer()[..ping.len()].copy_from_slice(&ping);
+    server.wire.mark_received(ping.len(), 0);
+    assert_eq!(server.next_event(), Ok(None));
+    server.write_frames(0);
+    let pong = server.wire.unsent().to_vec();
+    client.wire.read_buffer()[..pong.len()].copy_from_slice(&pong);
+    client.wire.mark_received(pong.len(), 11_000);
+    assert_eq!(client.next_event(), Ok(None));
+    assert!(client.wire.tick(11_500, true).is_ok() && client.wire.silent_ms(11_500) == 0);
 }

@@ -11,13 +11,13 @@ use futures_lite::{AsyncRead, AsyncWrite};
 
 use super::Clock;
 use crate::error::{Error, Result};
-use crate::mux::Reason;
+use crate::mux::CloseReason;
 use crate::mux::connection::Wire;
 use crate::socket::BoxStream;
 
 /// Number of read and write rounds before the driver yields. At 64 KiB each, they take about 0.25 ms in
 /// total.
-const ROUNDS: u32 = 8;
+const ROUNDS_PER_POLL: u32 = 8;
 
 /// The client or server side of a connection, including the tasks that wait on it.
 pub trait Side {
@@ -25,30 +25,30 @@ pub trait Side {
     /// Returns whether any call is open.
     fn is_busy(&self) -> bool;
     /// Processes the received frames.
-    fn hear(&mut self) -> Result<(), Reason>;
+    fn process_input(&mut self) -> Result<(), CloseReason>;
     /// Writes pending frames to the output buffer.
-    fn fill(&mut self, now_ms: u64);
+    fn write_frames(&mut self, now_ms: u64);
     /// Returns whether this side may close the connection.
-    fn is_over(&mut self) -> bool;
+    fn can_close(&mut self) -> bool;
     /// Fails all open calls because the connection has closed.
-    fn end(&mut self, why: &str);
+    fn on_closed(&mut self, reason: &str);
 }
 
 /// Connection state shared between the driver and the calls.
 pub struct Shared<S: Side> {
     side: RefCell<S>,
     clock: Clock,
-    mover: RefCell<Option<Waker>>,
+    driver: RefCell<Option<Waker>>,
     /// A keepalive failure found by `tick`, which the driver reports on its next poll.
-    failed: Cell<Option<Reason>>,
+    failed: Cell<Option<CloseReason>>,
     /// Tracked because a TLS stream buffers written data until it is flushed.
     is_flushed: Cell<bool>,
 }
 
 impl<S: Side> Shared<S> {
     pub fn new(side: S, clock: Clock) -> Rc<Self> {
-        let (mover, failed) = Default::default();
-        Rc::new(Self { side: RefCell::new(side), clock, mover, failed, is_flushed: Cell::new(true) })
+        let (driver, failed) = Default::default();
+        Rc::new(Self { side: RefCell::new(side), clock, driver, failed, is_flushed: Cell::new(true) })
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -56,51 +56,51 @@ impl<S: Side> Shared<S> {
     }
 
     /// Runs `f` on the side without waking the driver. Use it if there is nothing new to send.
-    pub fn with<T>(&self, look: impl FnOnce(&mut S) -> T) -> T {
-        look(&mut self.side.borrow_mut())
+    pub fn with<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+        f(&mut self.side.borrow_mut())
     }
 
     /// Runs `f` on the side and wakes the driver to send any new output.
-    pub fn change<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+    pub fn update<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
         let result = self.with(f);
         self.wake();
         result
     }
 
     fn wake(&self) {
-        let mover = self.mover.borrow_mut().take();
-        if let Some(mover) = mover {
-            mover.wake();
+        let driver = self.driver.borrow_mut().take();
+        if let Some(driver) = driver {
+            driver.wake();
         }
     }
 
     /// Runs the keepalive check. See [`Wire::tick`].
-    pub fn tick(&self, is_awaited: bool) {
+    pub fn tick(&self, expects_response: bool) {
         let now_ms = self.now_ms();
-        let ticked = self.with(|side| {
-            let is_awaited = is_awaited || side.is_busy();
-            side.wire().tick(now_ms, is_awaited)
+        let result = self.with(|side| {
+            let expects_response = expects_response || side.is_busy();
+            side.wire().tick(now_ms, expects_response)
         });
-        self.failed.set(ticked.err());
-        if ticked != Ok(false) {
+        self.failed.set(result.err());
+        if result != Ok(false) {
             self.wake();
         }
     }
 
     pub fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        *self.mover.borrow_mut() = Some(cx.waker().clone());
+        *self.driver.borrow_mut() = Some(cx.waker().clone());
         let mut side = self.side.borrow_mut();
-        let moved = match self.failed.get() {
+        let result = match self.failed.get() {
             Some(reason) => Err(reason.into()),
-            None => self.move_both_ways(&mut *side, stream, cx),
+            None => self.poll_io(&mut *side, stream, cx),
         };
-        match moved {
+        match result {
             Ok(polled) => polled.map(Ok),
             Err(error) => {
                 if let Some(reason) = error.reason {
                     // Send the reason to the peer if the socket accepts it without blocking.
-                    side.wire().leave(reason);
-                    side.wire().put_own();
+                    side.wire().go_away(reason);
+                    side.wire().write_control_frames();
                     let _ = Pin::new(stream).poll_write(cx, side.wire().unsent());
                 }
                 Poll::Ready(Err(error.error))
@@ -108,30 +108,30 @@ impl<S: Side> Shared<S> {
         }
     }
 
-    fn move_both_ways(&self, side: &mut S, stream: &mut BoxStream, cx: &mut Context<'_>) -> Moved {
+    fn poll_io(&self, side: &mut S, stream: &mut BoxStream, cx: &mut Context<'_>) -> IoProgress {
         let now_ms = self.now_ms();
         // A direction that returned `Pending` has registered the waker and is not polled again.
         let (mut may_read, mut may_write) = (true, true);
-        for _ in 0..ROUNDS {
+        for _ in 0..ROUNDS_PER_POLL {
             if may_read {
-                match Pin::new(&mut *stream).poll_read(cx, side.wire().space())? {
+                match Pin::new(&mut *stream).poll_read(cx, side.wire().read_buffer())? {
                     Poll::Ready(0) if side.is_busy() => {
                         return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                     }
                     Poll::Ready(0) => return Ok(Poll::Ready(())),
                     Poll::Ready(count) => {
-                        side.wire().filled(count, now_ms);
-                        side.hear()?;
+                        side.wire().mark_received(count, now_ms);
+                        side.process_input()?;
                     }
                     Poll::Pending => may_read = false,
                 }
             }
-            side.fill(now_ms);
+            side.write_frames(now_ms);
             let has_unsent = !side.wire().unsent().is_empty();
             if may_write && has_unsent {
                 match Pin::new(&mut *stream).poll_write(cx, side.wire().unsent())? {
                     Poll::Ready(count) => {
-                        side.wire().sent(count);
+                        side.wire().mark_sent(count);
                         self.is_flushed.set(false);
                     }
                     Poll::Pending => may_write = false,
@@ -145,7 +145,7 @@ impl<S: Side> Shared<S> {
                     }
                     self.is_flushed.set(true);
                 }
-                return match side.is_over() && side.wire().unsent().is_empty() {
+                return match side.can_close() && side.wire().unsent().is_empty() {
                     true => Ok(Pin::new(&mut *stream).poll_close(cx)?),
                     false => Ok(Poll::Pending),
                 };
@@ -156,16 +156,16 @@ impl<S: Side> Shared<S> {
     }
 }
 
-type Moved = Result<Poll<()>, Failure>;
+type IoProgress = Result<Poll<()>, Failure>;
 
 struct Failure {
     error: Error,
     /// The reason to send to the peer in a GOAWAY.
-    reason: Option<Reason>,
+    reason: Option<CloseReason>,
 }
 
-impl From<Reason> for Failure {
-    fn from(reason: Reason) -> Self {
+impl From<CloseReason> for Failure {
+    fn from(reason: CloseReason) -> Self {
         Self { error: Error::Protocol(reason.to_string()), reason: Some(reason) }
     }
 }
@@ -178,26 +178,26 @@ impl From<io::Error> for Failure {
 
 /// Drives a connection until it closes, then fails all open calls. Dropping the future also fails them. Calls
 /// `after_poll` after each poll.
-pub async fn move_bytes<S: Side>(
+pub async fn drive_connection<S: Side>(
     shared: Rc<Shared<S>>,
     mut stream: BoxStream,
-    mut after: impl FnMut(),
+    mut after_poll: impl FnMut(),
 ) -> Result<()> {
-    struct Ending<S: Side>(Rc<Shared<S>>);
-    impl<S: Side> Drop for Ending<S> {
+    struct CloseGuard<S: Side>(Rc<Shared<S>>);
+    impl<S: Side> Drop for CloseGuard<S> {
         fn drop(&mut self) {
-            self.0.with(|side| side.end("the connection was closed"));
+            self.0.with(|side| side.on_closed("the connection was closed"));
         }
     }
-    let ending = Ending(shared);
-    let moved = poll_fn(|cx| {
-        let polled = ending.0.poll(&mut stream, cx);
-        after();
+    let guard = CloseGuard(shared);
+    let result = poll_fn(|cx| {
+        let polled = guard.0.poll(&mut stream, cx);
+        after_poll();
         polled
     });
-    let moved = moved.await;
-    if let Err(error) = &moved {
-        ending.0.with(|side| side.end(&error.to_string()));
+    let result = result.await;
+    if let Err(error) = &result {
+        guard.0.with(|side| side.on_closed(&error.to_string()));
     }
-    moved
+    result
 }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
-use crate::mux::handshake::{Agreed, Handshake, Refused};
+use crate::mux::handshake::{Handshake, HandshakeError, Negotiated};
 use crate::socket::BoxStream;
 
 /// Returns the current time in milliseconds.
@@ -29,28 +29,32 @@ pub fn nonce() -> Result<[u8; 16]> {
 }
 
 /// Runs the handshake on a stream. The caller is responsible for the timeout.
-pub async fn greet(stream: &mut BoxStream, mut handshake: Handshake) -> Result<Agreed> {
-    let refused = |error: Refused| Error::Protocol(error.to_string());
+pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake) -> Result<Negotiated> {
+    let protocol_error = |error: HandshakeError| Error::Protocol(error.to_string());
     loop {
-        let needs = handshake.needs();
+        let needed = handshake.bytes_needed();
         let output = handshake.output();
         if !output.is_empty() {
             stream.write_all(&output).await?;
             stream.flush().await?;
         }
-        if needs == 0 {
-            return handshake.agreed().ok_or_else(|| refused(Refused::Foreign));
+        if needed == 0 {
+            return handshake.finish().ok_or_else(|| protocol_error(HandshakeError::WrongProtocol));
         }
-        let mut bytes = vec![0; needs];
+        let mut bytes = vec![0; needed];
         if let Err(error) = stream.read_exact(&mut bytes).await {
             // A peer that rejects the proof closes the connection without a reply.
-            return Err(if handshake.awaits_proof() { refused(Refused::Secret) } else { error.into() });
+            return Err(if handshake.awaits_proof() {
+                protocol_error(HandshakeError::Secret)
+            } else {
+                error.into()
+            });
         }
-        if let Err(why) = handshake.hear(&bytes) {
+        if let Err(error) = handshake.receive(&bytes) {
             // Send the rejection to the peer on a best-effort basis.
             let _ = stream.write_all(&handshake.output()).await;
             let _ = stream.close().await;
-            return Err(refused(why));
+            return Err(protocol_error(error));
         }
     }
 }

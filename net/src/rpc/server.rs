@@ -6,30 +6,30 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::Clock;
-use super::driver::{Shared, Side, move_bytes};
+use super::driver::{Shared, Side, drive_connection};
 use crate::error::Result;
 use crate::mux::connection::Wire;
-use crate::mux::handshake::Room;
-use crate::mux::server::{Asked, Serving};
-use crate::mux::{Reason, Refusal};
+use crate::mux::handshake::RequestLimits;
+use crate::mux::server::{ServerEvent, ServerState};
+use crate::mux::{CloseReason, ResetCode};
 use crate::pool::{Pool, Reservation};
 use crate::socket::BoxStream;
 
 /// The server end of a connection.
-pub struct Server(Rc<Shared<Answers>>);
+pub struct Server(Rc<Shared<ServerSide>>);
 
-struct Answers {
-    serving: Serving,
+struct ServerSide {
+    mux: ServerState,
     /// Memory pool for the requests on this core.
     pool: Pool,
     /// Requests that are still being received.
-    halves: BTreeMap<u32, Half>,
-    ready: Vec<(u32, Half)>,
+    receiving: BTreeMap<u32, IncomingRequest>,
+    ready: Vec<(u32, IncomingRequest)>,
     /// Calls that are being handled.
-    answers: BTreeMap<u32, Waiting>,
+    handlers: BTreeMap<u32, HandlerState>,
 }
 
-struct Half {
+struct IncomingRequest {
     call: u16,
     size: usize,
     body: Vec<u8>,
@@ -37,13 +37,13 @@ struct Half {
 }
 
 #[derive(Default)]
-struct Waiting {
-    is_given_up: bool,
+struct HandlerState {
+    is_canceled: bool,
     /// Tasks that are waiting to send a chunk or watching for cancellation.
     wakers: Vec<Waker>,
 }
 
-impl Waiting {
+impl HandlerState {
     fn wake(&mut self) {
         self.wakers.drain(..).for_each(Waker::wake);
     }
@@ -55,87 +55,87 @@ impl Waiting {
         Poll::Pending
     }
 
-    fn give_up(&mut self) {
-        self.is_given_up = true;
+    fn cancel(&mut self) {
+        self.is_canceled = true;
         self.wake();
     }
 }
 
-impl Side for Answers {
+impl Side for ServerSide {
     fn wire(&mut self) -> &mut Wire {
-        &mut self.serving.wire
+        &mut self.mux.wire
     }
 
     fn is_busy(&self) -> bool {
-        self.serving.is_busy()
+        self.mux.is_busy()
     }
 
-    fn hear(&mut self) -> Result<(), Reason> {
-        while let Some(asked) = self.serving.hear()? {
-            match asked {
-                Asked::Call { stream, call, size } => {
+    fn process_input(&mut self) -> Result<(), CloseReason> {
+        while let Some(event) = self.mux.next_event()? {
+            match event {
+                ServerEvent::Call { stream, call, size } => {
                     let size = size as usize;
                     let Ok(memory) = self.pool.try_reserve(size as u64) else {
                         let can_fit = size as u64 <= self.pool.limit();
-                        self.serving
-                            .end(stream, Some(if can_fit { Refusal::Busy } else { Refusal::TooLarge }));
+                        self.mux
+                            .end(stream, Some(if can_fit { ResetCode::Busy } else { ResetCode::TooLarge }));
                         continue;
                     };
                     let mut body = Vec::with_capacity(size);
-                    body.extend_from_slice(self.serving.payload());
-                    self.halves.insert(stream, Half { call, size, body, memory });
-                    self.check_whole(stream);
+                    body.extend_from_slice(self.mux.payload());
+                    self.receiving.insert(stream, IncomingRequest { call, size, body, memory });
+                    self.dispatch_if_complete(stream);
                 }
-                Asked::Request { stream } => {
-                    if let Some(half) = self.halves.get_mut(&stream) {
-                        half.body.extend_from_slice(self.serving.payload());
-                        self.check_whole(stream);
+                ServerEvent::RequestData { stream } => {
+                    if let Some(request) = self.receiving.get_mut(&stream) {
+                        request.body.extend_from_slice(self.mux.payload());
+                        self.dispatch_if_complete(stream);
                     }
                 }
-                Asked::GivenUp { stream } => self.give_up(stream),
+                ServerEvent::Canceled { stream } => self.cancel(stream),
                 // The client closes the connection once it has all its responses.
-                Asked::Leaving(_) => {}
+                ServerEvent::GoAway(_) => {}
             }
         }
         Ok(())
     }
 
-    fn fill(&mut self, now_ms: u64) {
-        self.serving.fill(now_ms);
-        for stream in self.serving.take_drained() {
-            if let Some(waiting) = self.answers.get_mut(&stream) {
-                waiting.wake();
+    fn write_frames(&mut self, now_ms: u64) {
+        self.mux.write_frames(now_ms);
+        for stream in self.mux.take_drained() {
+            if let Some(handler) = self.handlers.get_mut(&stream) {
+                handler.wake();
             }
         }
     }
 
     /// Always returns `false`, because calls may be in flight until the client closes the connection.
-    fn is_over(&mut self) -> bool {
+    fn can_close(&mut self) -> bool {
         false
     }
 
-    fn end(&mut self, _: &str) {
-        self.halves.clear();
-        self.answers.values_mut().for_each(Waiting::give_up);
+    fn on_closed(&mut self, _: &str) {
+        self.receiving.clear();
+        self.handlers.values_mut().for_each(HandlerState::cancel);
     }
 }
 
-impl Answers {
-    fn check_whole(&mut self, stream: u32) {
-        if let Some(half) = self.halves.remove(&stream) {
-            if half.body.len() < half.size {
-                self.halves.insert(stream, half);
+impl ServerSide {
+    fn dispatch_if_complete(&mut self, stream: u32) {
+        if let Some(request) = self.receiving.remove(&stream) {
+            if request.body.len() < request.size {
+                self.receiving.insert(stream, request);
             } else {
-                self.answers.insert(stream, Waiting::default());
-                self.ready.push((stream, half));
+                self.handlers.insert(stream, HandlerState::default());
+                self.ready.push((stream, request));
             }
         }
     }
 
-    fn give_up(&mut self, stream: u32) {
-        self.halves.remove(&stream);
-        if let Some(waiting) = self.answers.get_mut(&stream) {
-            waiting.give_up();
+    fn cancel(&mut self, stream: u32) {
+        self.receiving.remove(&stream);
+        if let Some(handler) = self.handlers.get_mut(&stream) {
+            handler.cancel();
         }
     }
 }
@@ -144,7 +144,7 @@ impl Answers {
 pub struct Request {
     pub call: u16,
     pub body: Vec<u8>,
-    pub answer: Answer,
+    pub responder: Responder,
     /// Memory reserved for the body. Hold it as long as the body, or data derived from it, is alive.
     pub memory: Reservation,
 }
@@ -155,61 +155,62 @@ impl Server {
     /// block.
     pub fn new(
         stream: BoxStream,
-        room: Room,
+        limits: RequestLimits,
         pool: Pool,
         clock: Clock,
         serve: impl Fn(Request) + 'static,
     ) -> (Self, impl Future<Output = Result<()>>) {
-        let answers = Answers {
-            serving: Serving::new(room, clock()),
+        let side = ServerSide {
+            mux: ServerState::new(limits, clock()),
             pool,
-            halves: BTreeMap::new(),
+            receiving: BTreeMap::new(),
             ready: Vec::new(),
-            answers: BTreeMap::new(),
+            handlers: BTreeMap::new(),
         };
-        let shared = Shared::new(answers, clock);
-        let asked = Rc::clone(&shared);
-        let moving = move_bytes(Rc::clone(&shared), stream, move || {
-            for (stream, half) in asked.with(|answers| std::mem::take(&mut answers.ready)) {
-                let answer = Answer { pieces: Pieces { shared: Rc::clone(&asked), stream } };
-                serve(Request { call: half.call, body: half.body, answer, memory: half.memory });
+        let shared = Shared::new(side, clock);
+        let driver_shared = Rc::clone(&shared);
+        let driver = drive_connection(Rc::clone(&shared), stream, move || {
+            for (stream, request) in driver_shared.with(|side| std::mem::take(&mut side.ready)) {
+                let responder =
+                    Responder { sender: ChunkSender { shared: Rc::clone(&driver_shared), stream } };
+                serve(Request { call: request.call, body: request.body, responder, memory: request.memory });
             }
         });
-        (Self(shared), moving)
+        (Self(shared), driver)
     }
 
     /// Cancels expired calls and runs the keepalive check. Call it about once per second.
     pub fn tick(&self) {
         let now_ms = self.0.now_ms();
-        let overdue = self.0.with(|answers| answers.serving.overdue(now_ms));
-        if !overdue.is_empty() {
-            self.0.change(|answers| overdue.into_iter().for_each(|stream| answers.give_up(stream)));
+        let expired = self.0.with(|side| side.mux.cancel_expired(now_ms));
+        if !expired.is_empty() {
+            self.0.update(|side| expired.into_iter().for_each(|stream| side.cancel(stream)));
         }
         self.0.tick(false);
     }
 
     /// Asks the client to start no new calls. The client closes the connection once it has all its responses.
     pub fn finish(&self) {
-        self.0.change(|answers| answers.serving.wire.leave(Reason::Leaving));
+        self.0.update(|side| side.mux.wire.go_away(CloseReason::GoingAway));
     }
 }
 
 /// The handle for responding to a request. Dropping it before [`end`](Self::end) aborts the call.
-pub struct Answer {
-    pieces: Pieces,
+pub struct Responder {
+    sender: ChunkSender,
 }
 
-impl Answer {
-    pub fn pieces(&self) -> Pieces {
-        self.pieces.clone()
+impl Responder {
+    pub fn sender(&self) -> ChunkSender {
+        self.sender.clone()
     }
 
     /// Resolves when the call is canceled.
-    pub fn given_up(&self) -> impl Future<Output = ()> + use<> {
-        let Pieces { shared, stream } = self.pieces.clone();
+    pub fn canceled(&self) -> impl Future<Output = ()> + use<> {
+        let ChunkSender { shared, stream } = self.sender.clone();
         poll_fn(move |cx| {
-            shared.with(|answers| match answers.answers.get_mut(&stream) {
-                Some(waiting) if !waiting.is_given_up => waiting.wait(cx),
+            shared.with(|side| match side.handlers.get_mut(&stream) {
+                Some(handler) if !handler.is_canceled => handler.wait(cx),
                 _ => Poll::Ready(()),
             })
         })
@@ -217,47 +218,47 @@ impl Answer {
 
     /// Completes the response.
     pub fn end(self) {
-        self.pieces.end(None);
+        self.sender.end(None);
     }
 }
 
-impl Drop for Answer {
+impl Drop for Responder {
     fn drop(&mut self) {
         // This has no effect if the response has already ended.
-        self.pieces.end(Some(Refusal::Broken));
-        self.pieces.shared.with(|answers| answers.answers.remove(&self.pieces.stream));
+        self.sender.end(Some(ResetCode::Aborted));
+        self.sender.shared.with(|side| side.handlers.remove(&self.sender.stream));
     }
 }
 
 /// Sends the chunks of a response.
 #[derive(Clone)]
-pub struct Pieces {
-    shared: Rc<Shared<Answers>>,
+pub struct ChunkSender {
+    shared: Rc<Shared<ServerSide>>,
     stream: u32,
 }
 
-impl Pieces {
+impl ChunkSender {
     /// Waits until the previous chunk has been framed, then queues this one. Returns `false` if the call was
     /// canceled.
-    pub async fn send(&self, piece: Vec<u8>) -> bool {
-        let has_room = poll_fn(|cx| {
-            self.shared.with(|answers| match answers.answers.get_mut(&self.stream) {
-                Some(waiting) if !waiting.is_given_up => match answers.serving.is_full(self.stream) {
-                    true => waiting.wait(cx),
+    pub async fn send(&self, chunk: Vec<u8>) -> bool {
+        let is_ready = poll_fn(|cx| {
+            self.shared.with(|side| match side.handlers.get_mut(&self.stream) {
+                Some(handler) if !handler.is_canceled => match side.mux.is_full(self.stream) {
+                    true => handler.wait(cx),
                     false => Poll::Ready(true),
                 },
                 _ => Poll::Ready(false),
             })
         });
-        has_room.await && self.shared.change(|answers| answers.serving.send(self.stream, piece))
+        is_ready.await && self.shared.update(|side| side.mux.send(self.stream, chunk))
     }
 
     /// Rejects the call because its method is not supported.
-    pub fn refuse(&self) {
-        self.end(Some(Refusal::Unsupported));
+    pub fn reject_unsupported(&self) {
+        self.end(Some(ResetCode::Unsupported));
     }
 
-    fn end(&self, refusal: Option<Refusal>) {
-        self.shared.change(|answers| answers.serving.end(self.stream, refusal));
+    fn end(&self, code: Option<ResetCode>) {
+        self.shared.update(|side| side.mux.end(self.stream, code));
     }
 }

@@ -49,8 +49,8 @@ impl<S: Stream> Stream for Draining<S> {
         self.stream.read_now(memory)
     }
 
-    fn keep_little_unsent(&self) {
-        self.stream.keep_little_unsent();
+    fn limit_unsent_bytes(&self) {
+        self.stream.limit_unsent_bytes();
     }
 
     fn is_broken(&self) -> bool {

@@ -32,7 +32,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     }
 
     /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
-    fn keep_little_unsent(&self) {}
+    fn limit_unsent_bytes(&self) {}
 
     /// Returns whether the peer is known to be gone, without sending data. A closed TCP peer is noticed
     /// only after it has been sent something.
@@ -53,8 +53,8 @@ impl Stream for BoxStream {
         (**self).read_now(memory)
     }
 
-    fn keep_little_unsent(&self) {
-        (**self).keep_little_unsent();
+    fn limit_unsent_bytes(&self) {
+        (**self).limit_unsent_bytes();
     }
 
     fn is_broken(&self) -> bool {

@@ -10,27 +10,27 @@ use super::{BoxStream, Peer, Stream};
 
 /// Replays the peeked bytes, then reads from the underlying stream.
 pub struct Peeked {
-    first: Vec<u8>,
+    prefix: Vec<u8>,
     at: usize,
     stream: BoxStream,
 }
 
 impl Peeked {
     pub fn new(first: Vec<u8>, stream: BoxStream) -> Self {
-        Self { first, at: 0, stream }
+        Self { prefix: first, at: 0, stream }
     }
 
     /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
-    pub async fn look(mut stream: BoxStream, most: usize) -> io::Result<Self> {
-        let mut first = vec![0; most];
+    pub async fn peek(mut stream: BoxStream, max_len: usize) -> io::Result<Self> {
+        let mut first = vec![0; max_len];
         let count = stream.read(&mut first).await?;
         first.truncate(count);
         Ok(Self::new(first, stream))
     }
 
     /// Returns the peeked bytes that have not been read yet.
-    pub fn first(&self) -> &[u8] {
-        &self.first[self.at..]
+    pub fn peeked(&self) -> &[u8] {
+        &self.prefix[self.at..]
     }
 }
 
@@ -50,7 +50,7 @@ impl AsyncRead for Peeked {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let rest = self.first();
+        let rest = self.peeked();
         if rest.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }

@@ -18,7 +18,7 @@ const PLAIN_HTTP: &[u8] =
     Client sent an HTTP request to an HTTPS server.\n";
 
 /// Bytes peeked before the handshake, enough for most plain HTTP requests.
-const LOOKED_AT_BYTES: usize = 4 << 10;
+const PEEK_BYTES: usize = 4 << 10;
 
 /// A TLS stream.
 pub struct Tls {
@@ -31,13 +31,13 @@ impl Tls {
     /// timeout.
     pub async fn accept(stream: BoxStream, config: Arc<rustls::ServerConfig>) -> io::Result<Self> {
         let peer = stream.peer();
-        let mut stream = Peeked::look(stream, LOOKED_AT_BYTES).await?;
+        let mut stream = Peeked::peek(stream, PEEK_BYTES).await?;
         // An HTTP method starts with a letter, and a TLS handshake does not.
-        if stream.first().first().is_some_and(u8::is_ascii_uppercase) {
+        if stream.peeked().first().is_some_and(u8::is_ascii_uppercase) {
             stream.write_all(PLAIN_HTTP).await?;
             stream.close().await?;
             // Closing with unread input would reset the connection and could destroy the response.
-            while stream.read(&mut [0; LOOKED_AT_BYTES]).await? > 0 {}
+            while stream.read(&mut [0; PEEK_BYTES]).await? > 0 {}
             return Err(io::Error::new(io::ErrorKind::InvalidData, "client sent plain HTTP to a TLS port"));
         }
         let stream = TlsAcceptor::from(config).accept(Box::new(stream) as BoxStream).await?;
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn plain_http_is_told_that_tls_is_spoken_here() {
+    fn plain_http_on_a_tls_port_gets_400() {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = builder.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(NoCertificate));
         block_on(async {
-            let (mut client, server) = pair(1, Faults { piece_bytes_max: 5, ..Faults::default() });
+            let (mut client, server) = pair(1, Faults { chunk_bytes_max: 5, ..Faults::default() });
             let talk = async move {
                 client.write_all(b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
                 let mut answer = String::new();

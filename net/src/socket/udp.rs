@@ -40,8 +40,8 @@ impl Default for Datagrams {
 impl Datagrams {
     /// Returns the datagrams and their senders in order of arrival.
     pub fn iter(&self) -> impl Iterator<Item = (Peer, &[u8])> {
-        let places = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
-        places.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
+        let slots = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
+        slots.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
     pub fn len(&self) -> usize {
@@ -58,7 +58,7 @@ impl Datagrams {
     }
 
     /// Receives a batch of queued datagrams without waiting.
-    pub fn take(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
+    pub fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         self.lengths.clear();
         let mut vectors: Vec<libc::iovec> = self
             .bytes
@@ -156,24 +156,24 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_queued_comes_at_once_and_whole() {
+    fn queued_datagrams_arrive_intact_in_one_batch() {
         let (sender, receiver) = pair();
         for number in 0..5usize {
             sender.send(&vec![number as u8; number * 1_000]).expect("send");
         }
         let mut datagrams = Datagrams::default();
-        assert_eq!(datagrams.take(receiver.as_fd()).expect("take"), 5);
+        assert_eq!(datagrams.receive(receiver.as_fd()).expect("take"), 5);
         for (number, (from, datagram)) in datagrams.iter().enumerate() {
             assert_eq!(datagram, vec![number as u8; number * 1_000]);
             assert_eq!(from.to_string(), "127.0.0.1");
         }
-        let error = datagrams.take(receiver.as_fd()).expect_err("nothing more");
+        let error = datagrams.receive(receiver.as_fd()).expect_err("nothing more");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         assert!(datagrams.is_empty());
     }
 
     #[test]
-    fn what_the_kernel_drops_is_counted() {
+    fn kernel_drops_are_counted() {
         let (sender, receiver) = pair();
         count_drops(receiver.as_fd()).expect("the kernel counts");
         let mut sent = 0u32;
@@ -182,14 +182,14 @@ mod tests {
             sent += 1;
         }
         let mut datagrams = Datagrams::default();
-        let mut taken = 0;
-        while let Ok(count) = datagrams.take(receiver.as_fd()) {
-            taken += count as u32;
+        let mut received = 0;
+        while let Ok(count) = datagrams.receive(receiver.as_fd()) {
+            received += count as u32;
         }
         // The count comes with a datagram that was queued after the drops.
         sender.send(b"last").expect("send");
-        datagrams.take(receiver.as_fd()).expect("take");
-        assert!(taken < sent, "the queue is bounded");
-        assert_eq!(datagrams.dropped(), sent - taken);
+        datagrams.receive(receiver.as_fd()).expect("take");
+        assert!(received < sent, "the queue is bounded");
+        assert_eq!(datagrams.dropped(), sent - received);
     }
 }

@@ -229,7 +229,7 @@ impl Stream for SocketStream {
         }
     }
 
-    fn keep_little_unsent(&self) {
+    fn limit_unsent_bytes(&self) {
         // SAFETY: the descriptor stays open as long as `stream`, which outlives this borrow.
         let raw = unsafe { std::os::fd::BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
         // A failure only increases the latency of urgent messages.
@@ -300,9 +300,9 @@ impl UdpSocket {
         loop {
             // Peeking waits for a datagram without consuming it.
             self.0.peek_from(&mut [0]).await.map_err(io_error)?;
-            match into.take(socket) {
+            match into.receive(socket) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                taken => return taken,
+                result => return result,
             }
         }
     }

@@ -70,7 +70,8 @@ impl Client {
             let lines = Arc::clone(&lines);
             let try_once = move |client: crate::Client| client.write_lines_for(&lines, Duration::ZERO);
             let Err(error) = send(&self.0, start, try_once).await else { return Ok(()) };
-            start = retries.after(&error).and_then(|wait| Instant::now().checked_add(wait)).ok_or(error)?;
+            start =
+                retries.next_delay(&error).and_then(|wait| Instant::now().checked_add(wait)).ok_or(error)?;
         }
     }
 
@@ -219,7 +220,7 @@ impl Writer {
     /// Sends all buffered points and waits for the outcome. See [`crate::Writer::flush`].
     pub async fn flush(&self) -> Result<(), Unwritten> {
         let flush = self.0.begin_flush();
-        self.0.wait_until_async(|state| flush.try_end(state)).await
+        self.0.wait_until_async(|state| flush.try_finish(state)).await
     }
 
     /// Flushes the writer and shuts it down.

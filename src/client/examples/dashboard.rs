@@ -36,8 +36,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .rows::<Hour>()?;
     for hour in hours {
         let Hour { time, city, temperature } = hour?;
-        let shown = temperature.map_or("–".to_owned(), |number| format!("{number:.1} °C"));
-        println!("{} {city}: {shown}", time / 1_000_000_000);
+        let formatted = temperature.map_or("–".to_owned(), |number| format!("{number:.1} °C"));
+        println!("{} {city}: {formatted}", time / 1_000_000_000);
     }
     Ok(())
 }

@@ -22,36 +22,36 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
-use tidemark_engine::model::binary::{self, Coded, Malformed};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_engine::task::notify::{Gate, Signal};
-use tidemark_engine::{Error, Result, coded_struct};
-use tidemark_meta::{Data, ShardInfo};
+use tidemark_engine::task::notify::{LocalMutex, Signal};
+use tidemark_engine::{Error, Result, binary_struct};
+use tidemark_meta::{ClusterMeta, ShardInfo};
 
-use super::super::{Call, NodeState};
+use super::super::{NodeState, RpcMethod};
 use super::HintQueues;
-use super::queue::FOLDER;
+use super::queue::DIR;
 use crate::cores::GapClocks;
 
 /// Interval between repair rounds while any gap exists.
-const LOOKS: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long this node's status still includes a gap after the affected node has acknowledged it. Peers may
 /// have last polled that node before it knew about the gap.
-const TOLD_NS: u64 = 2_500_000_000;
+const REPORTED_GRACE_NS: u64 = 2_500_000_000;
 
 /// Delay before a failed fetch is retried.
-const AGAIN_NS: u64 = 1_000_000_000;
+const RETRY_DELAY_NS: u64 = 1_000_000_000;
 
 /// A growing gap extends this far into the future, so that one record covers all writes in that period.
-const AHEAD_NS: u64 = 1_000_000_000;
+const GAP_LEAD_NS: u64 = 1_000_000_000;
 
 /// The progress value of a source from which everything has been fetched.
-const ALL: u64 = u64::MAX;
+const EXHAUSTED: u64 = u64::MAX;
 
 /// The end of a new owner's gap while some node does not know about that owner and may still omit it from
 /// writes.
-pub const OPEN: u64 = u64::MAX;
+pub const OPEN_ENDED: u64 = u64::MAX;
 
 /// A range of writes to a shard that a node is missing and for which no hints exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,129 +63,134 @@ pub struct Gap {
     pub until: u64,
 }
 
-coded_struct!(Gap { shard, group, since, until });
+binary_struct!(Gap { shard, group, since, until });
 
 impl Gap {
     /// Returns the smallest gap that covers both.
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self { since: self.since.min(other.since), until: self.until.max(other.until), ..self }
     }
 }
 
 /// A gap in one of this node's replicas, with its repair progress.
 #[derive(Debug, Clone, PartialEq)]
-struct Own {
+struct LocalGap {
     gap: Gap,
     /// The owners fetched from so far, each with the timestamp at which the next fetch starts, or
     /// [`EXHAUSTED`].
-    given: Vec<(NodeId, u64)>,
+    progress: Vec<(NodeId, u64)>,
 }
 
-coded_struct!(Own { gap, given });
+binary_struct!(LocalGap { gap, progress });
 
-impl Own {
-    fn given_by(&self, node: NodeId) -> Option<u64> {
-        self.given.iter().find(|(known, _)| *known == node).map(|(_, clock)| *clock)
+impl LocalGap {
+    fn progress_of(&self, node: NodeId) -> Option<u64> {
+        self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, clock)| *clock)
     }
 
     fn versions_from(&self) -> u64 {
-        self.given.iter().map(|(_, clock)| *clock).filter(|clock| *clock < ALL).fold(self.gap.since, u64::min)
+        self.progress
+            .iter()
+            .map(|(_, clock)| *clock)
+            .filter(|clock| *clock < EXHAUSTED)
+            .fold(self.gap.since, u64::min)
     }
 }
 
 #[derive(Debug, Default)]
-struct Noted {
+struct GapSet {
     /// Gaps that have not been reported to the affected node yet.
-    others: BTreeMap<(NodeId, ShardId), Gap>,
-    own: BTreeMap<ShardId, Own>,
+    unreported: BTreeMap<(NodeId, ShardId), Gap>,
+    local: BTreeMap<ShardId, LocalGap>,
 }
 
-impl Noted {
+impl GapSet {
     fn add(&mut self, node: NodeId, gap: Gap) {
-        let known = self.others.entry((node, gap.shard)).or_insert(gap);
-        *known = known.and(gap);
+        let existing = self.unreported.entry((node, gap.shard)).or_insert(gap);
+        *existing = existing.merge(gap);
     }
 
-    fn add_own(&mut self, gap: Gap) {
-        let known = self.own.entry(gap.shard).or_insert(Own { gap, given: Vec::new() });
-        *known = Own { gap: known.gap.and(gap), given: Vec::new() };
+    fn add_local(&mut self, gap: Gap) {
+        let existing = self.local.entry(gap.shard).or_insert(LocalGap { gap, progress: Vec::new() });
+        *existing = LocalGap { gap: existing.gap.merge(gap), progress: Vec::new() };
     }
 }
 
-impl Coded for Noted {
+impl BinaryCodec for GapSet {
     fn put(&self, out: &mut Vec<u8>) {
-        self.others.iter().map(|((node, _), gap)| (*node, *gap)).collect::<Vec<_>>().put(out);
-        self.own.values().cloned().collect::<Vec<_>>().put(out);
+        self.unreported.iter().map(|((node, _), gap)| (*node, *gap)).collect::<Vec<_>>().put(out);
+        self.local.values().cloned().collect::<Vec<_>>().put(out);
     }
 
     fn take(bytes: &mut &[u8]) -> std::result::Result<Self, Malformed> {
-        let (others, own): (Vec<(NodeId, Gap)>, Vec<Own>) = Coded::take(bytes)?;
+        let (others, local): (Vec<(NodeId, Gap)>, Vec<LocalGap>) = BinaryCodec::take(bytes)?;
         Ok(Self {
-            others: others.into_iter().map(|(node, gap)| ((node, gap.shard), gap)).collect(),
-            own: own.into_iter().map(|own| (own.gap.shard, own)).collect(),
+            unreported: others.into_iter().map(|(node, gap)| ((node, gap.shard), gap)).collect(),
+            local: local.into_iter().map(|local| (local.gap.shard, local)).collect(),
         })
     }
 }
 
 /// The gaps that one core has recorded.
-pub struct Gaps<D: Disk> {
+pub struct GapStore<D: Disk> {
     disk: D,
-    folder: String,
+    dir: String,
     /// Created with the first gap, so that a standalone node has no such directory.
     journal: OnceCell<Journal<D>>,
-    saving: Gate,
-    noted: RefCell<Noted>,
+    save_lock: LocalMutex,
+    recorded: RefCell<GapSet>,
     /// Gaps that were just reported: the node, the start of the gap, and the monotonic expiry time in ns.
-    told: RefCell<Vec<(NodeId, u64, u64)>>,
+    recently_reported: RefCell<Vec<(NodeId, u64, u64)>>,
     /// The monotonic time, in ns, at which to retry each source whose fetch failed.
-    again: RefCell<BTreeMap<(ShardId, NodeId), u64>>,
+    retry_at_ns: RefCell<BTreeMap<(ShardId, NodeId), u64>>,
     /// The latest durable gaps for writes that could not be stored as hints.
-    unkept: RefCell<BTreeMap<(NodeId, ShardId), Gap>>,
-    noting_unkept: Gate,
+    unhinted: RefCell<BTreeMap<(NodeId, ShardId), Gap>>,
+    unhinted_lock: LocalMutex,
     changed: Signal,
     is_closed: Cell<bool>,
 }
 
-impl<D: Disk> Gaps<D> {
+impl<D: Disk> GapStore<D> {
     /// Loads the gaps of core `number`, and takes over those of former cores for which `is_assigned` is true.
-    pub async fn open(disk: &D, number: u64, is_own: impl Fn(u64) -> bool) -> Result<Self> {
-        let all = format!("{FOLDER}/gaps");
-        let entries = disk.list(&all).await?.into_iter().filter(|entry| entry.is_dir);
+    pub async fn open(disk: &D, number: u64, is_assigned: impl Fn(u64) -> bool) -> Result<Self> {
+        let root = format!("{DIR}/gaps");
+        let entries = disk.list(&root).await?.into_iter().filter(|entry| entry.is_dir);
         let mut numbers: Vec<u64> = entries.filter_map(|entry| entry.name.parse().ok()).collect();
-        numbers.retain(|number| is_own(*number));
+        numbers.retain(|number| is_assigned(*number));
         // Load this core's journal first, because the others are merged into it.
         numbers.sort_by_key(|other| *other != number);
-        let (mut noted, own_journal, mut former) = (Noted::default(), OnceCell::new(), Vec::new());
+        let (mut recorded, own_journal, mut obsolete_paths) =
+            (GapSet::default(), OnceCell::new(), Vec::new());
         for other in numbers {
-            let path = format!("{all}/{other}");
-            let (journal, of_other) = read(disk, &path).await?;
+            let path = format!("{root}/{other}");
+            let (journal, loaded) = read(disk, &path).await?;
             if other == number {
-                noted = of_other;
+                recorded = loaded;
                 let _ = own_journal.set(journal);
                 continue;
             }
             journal.close().await?;
-            of_other.others.into_iter().for_each(|((node, _), gap)| noted.add(node, gap));
-            of_other.own.into_values().for_each(|own| noted.add_own(own.gap));
-            former.push(path);
+            loaded.unreported.into_iter().for_each(|((node, _), gap)| recorded.add(node, gap));
+            loaded.local.into_values().for_each(|local| recorded.add_local(local.gap));
+            obsolete_paths.push(path);
         }
         let gaps = Self {
             disk: disk.clone(),
-            folder: format!("{all}/{number}"),
+            dir: format!("{root}/{number}"),
             journal: own_journal,
-            saving: Gate::new(),
-            noted: RefCell::new(noted),
-            told: RefCell::default(),
-            again: RefCell::default(),
-            unkept: RefCell::default(),
-            noting_unkept: Gate::new(),
+            save_lock: LocalMutex::new(),
+            recorded: RefCell::new(recorded),
+            recently_reported: RefCell::default(),
+            retry_at_ns: RefCell::default(),
+            unhinted: RefCell::default(),
+            unhinted_lock: LocalMutex::new(),
             changed: Signal::new(),
             is_closed: Cell::default(),
         };
-        if !former.is_empty() {
+        if !obsolete_paths.is_empty() {
             gaps.save().await?;
         }
-        for path in former {
+        for path in obsolete_paths {
             if let Err(error) = remove_journal(disk, &path).await {
                 tracing::warn!(
                     %error,
@@ -200,38 +205,38 @@ impl<D: Disk> Gaps<D> {
     async fn save(&self) -> Result<()> {
         // Wake the repair task first, so that it runs even if the write fails.
         self.changed.raise();
-        let _inside = self.saving.enter().await;
+        let _guard = self.save_lock.lock().await;
         let journal = match self.journal.get() {
             Some(journal) => journal,
             None => {
-                let (journal, _) = read(&self.disk, &self.folder).await?;
+                let (journal, _) = read(&self.disk, &self.dir).await?;
                 self.journal.get_or_init(|| journal)
             }
         };
-        let bytes = binary::bytes_of(&*self.noted.borrow());
+        let bytes = binary::encode(&*self.recorded.borrow());
         journal.rewrite(&[&bytes]).await
     }
 
     /// Records that `node` is missing writes for which no hints exist. They are durable when this returns.
-    pub async fn note(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
-        gaps.iter().for_each(|gap| self.noted.borrow_mut().add(node, *gap));
+    pub async fn record(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
+        gaps.iter().for_each(|gap| self.recorded.borrow_mut().add(node, *gap));
         self.save().await
     }
 
     /// Durably records gaps in this node's own replicas.
-    pub async fn note_own(&self, gaps: &[Gap]) -> Result<()> {
-        gaps.iter().for_each(|gap| self.noted.borrow_mut().add_own(*gap));
+    pub async fn record_local(&self, gaps: &[Gap]) -> Result<()> {
+        gaps.iter().for_each(|gap| self.recorded.borrow_mut().add_local(*gap));
         self.save().await
     }
 
     fn is_empty(&self) -> bool {
-        let noted = self.noted.borrow();
-        noted.others.is_empty() && noted.own.is_empty()
+        let recorded = self.recorded.borrow();
+        recorded.unreported.is_empty() && recorded.local.is_empty()
     }
 
     pub fn count(&self) -> u64 {
-        let noted = self.noted.borrow();
-        (noted.others.len() + noted.own.len()) as u64
+        let recorded = self.recorded.borrow();
+        (recorded.unreported.len() + recorded.local.len()) as u64
     }
 
     pub async fn close(&self) -> Result<()> {
@@ -244,229 +249,258 @@ impl<D: Disk> Gaps<D> {
     }
 }
 
-async fn read<D: Disk>(disk: &D, folder: &str) -> Result<(Journal<D>, Noted)> {
-    let mut noted = Noted::default();
-    let take = |offset, body: &[u8]| {
+async fn read<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSet)> {
+    let mut recorded = GapSet::default();
+    let on_record = |offset, body: &[u8]| {
         let malformed =
-            |Malformed(what)| Error::Corrupted { file: folder.to_owned(), offset, what: what.into() };
-        noted = binary::whole(body).map_err(malformed)?;
+            |Malformed(reason)| Error::Corrupted { file: dir.to_owned(), offset, what: reason.into() };
+        recorded = binary::decode_exact(body).map_err(malformed)?;
         Ok(())
     };
-    let (journal, _) = Journal::open(disk.clone(), folder, JournalOptions::growing(), take).await?;
-    Ok((journal, noted))
+    let (journal, _) = Journal::open(disk.clone(), dir, JournalOptions::growing(), on_record).await?;
+    Ok((journal, recorded))
 }
 
-fn find(data: &Data, gap: Gap) -> Option<&ShardInfo> {
-    data.live_group(gap.group)?.shard(gap.shard)
+fn find_shard(meta: &ClusterMeta, gap: Gap) -> Option<&ShardInfo> {
+    meta.live_group(gap.group)?.shard(gap.shard)
 }
 
 impl<D: Disk> HintQueues<D> {
     /// Summarizes this core's gaps for the replication status. See [`super::Hints::gaps`].
     pub(super) fn gap_clocks(&self) -> GapClocks {
         let (inner, mut clocks) = (&*self.0, GapClocks::default());
-        let (noted, now_ns) = (inner.gaps.noted.borrow(), inner.around.runtime.monotonic_ns());
-        inner.gaps.told.borrow_mut().retain(|(.., until_ns)| *until_ns > now_ns);
-        let others = noted.others.iter().map(|((node, _), gap)| (*node, gap.since));
-        for (node, since) in others.chain(inner.gaps.told.borrow().iter().map(|told| (told.0, told.1))) {
-            clocks.lacks(node, since);
+        let (recorded, now_ns) = (inner.gaps.recorded.borrow(), inner.context.runtime.monotonic_ns());
+        inner.gaps.recently_reported.borrow_mut().retain(|(.., until_ns)| *until_ns > now_ns);
+        let others = recorded.unreported.iter().map(|((node, _), gap)| (*node, gap.since));
+        for (node, since) in others
+            .chain(inner.gaps.recently_reported.borrow().iter().map(|reported| (reported.0, reported.1)))
+        {
+            clocks.record_gap(node, since);
             clocks.need_versions_from(since);
         }
-        let (data, this) = (inner.around.view.current(), inner.around.nodes.this());
-        for own in noted.own.values() {
-            clocks.need_versions_from(own.versions_from());
-            let others = find(&data, own.gap).into_iter().flat_map(|shard| &shard.owners);
-            let mut others = others.map(|owner| owner.node).filter(|node| *node != this);
-            let lacks = |node| own.given_by(node) != Some(ALL) && !self.is_away(node);
-            if own.given.is_empty() || others.any(lacks) {
-                clocks.lacks(this, own.gap.since);
+        let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
+        for local in recorded.local.values() {
+            clocks.need_versions_from(local.versions_from());
+            let others = find_shard(&meta, local.gap).into_iter().flat_map(|shard| &shard.owners);
+            let mut others = others.map(|owner| owner.node).filter(|node| *node != local_node);
+            let is_pending = |node| local.progress_of(node) != Some(EXHAUSTED) && !self.is_unreachable(node);
+            if local.progress.is_empty() || others.any(is_pending) {
+                clocks.record_gap(local_node, local.gap.since);
             }
         }
         clocks
     }
 
-    fn is_away(&self, node: NodeId) -> bool {
-        self.0.around.nodes.state(node) == NodeState::Silent
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.0.context.nodes.state(node) == NodeState::Unreachable
     }
 
     /// Records gaps for `node` on the local disk or, if that fails, on any other node.
-    pub(super) async fn note_anywhere(&self, node: NodeId, mut gaps: Vec<Gap>) {
+    pub(super) async fn record_with_fallback(&self, node: NodeId, mut gaps: Vec<Gap>) {
         let inner = &*self.0;
-        let _inside = inner.gaps.noting_unkept.enter().await;
+        let _guard = inner.gaps.unhinted_lock.lock().await;
         gaps.retain(|gap| {
-            inner.gaps.unkept.borrow().get(&(node, gap.shard)).is_none_or(|known| known.and(*gap) != *known)
+            inner
+                .gaps
+                .unhinted
+                .borrow()
+                .get(&(node, gap.shard))
+                .is_none_or(|existing| existing.merge(*gap) != *existing)
         });
         if gaps.is_empty() {
             return;
         }
-        let clock = (inner.around.clock)();
-        gaps.iter_mut().for_each(|gap| gap.until = clock.saturating_add(AHEAD_NS));
-        let mut is_durable = inner.gaps.note(node, &gaps).await.is_ok();
-        for other in inner.around.view.current().nodes.iter().map(|other| other.id) {
-            is_durable =
-                is_durable || other != inner.around.nodes.this() && self.tell(other, node, &gaps).await;
+        let clock = (inner.context.clock)();
+        gaps.iter_mut().for_each(|gap| gap.until = clock.saturating_add(GAP_LEAD_NS));
+        let mut is_durable = inner.gaps.record(node, &gaps).await.is_ok();
+        for other in inner.context.view.current().nodes.iter().map(|other| other.id) {
+            is_durable = is_durable
+                || other != inner.context.nodes.local_id() && self.report(other, node, &gaps).await;
         }
         tracing::warn!(
             %node,
             is_durable,
             "failed to store hints for a node; it will fetch the writes from other replicas"
         );
-        let mut unkept = inner.gaps.unkept.borrow_mut();
-        unkept.retain(|_, gap| gap.until >= clock);
+        let mut unhinted = inner.gaps.unhinted.borrow_mut();
+        unhinted.retain(|_, gap| gap.until >= clock);
         if is_durable {
-            unkept.extend(gaps.into_iter().map(|gap| ((node, gap.shard), gap)));
+            unhinted.extend(gaps.into_iter().map(|gap| ((node, gap.shard), gap)));
         }
     }
 
     /// Records a gap over everything that `node` may be missing, because the contents of corrupt hints are
     /// unknown.
-    pub(super) async fn note_damaged(&self, node: NodeId) {
-        let (data, until) = (self.0.around.view.current(), (self.0.around.clock)());
+    pub(super) async fn record_corrupt_hints(&self, node: NodeId) {
+        let (meta, until) = (self.0.context.view.current(), (self.0.context.clock)());
         let oldest = self.0.queues.borrow().values().filter_map(|queue| queue.oldest()).fold(until, u64::min);
         let since = oldest.saturating_sub(self.0.limits.age_max.as_nanos() as u64);
-        let shared = data.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
-        let gaps = shared.map(|(group, shard, _)| Gap { shard: shard.id, group: group.id, since, until });
-        self.note_anywhere(node, gaps.collect()).await;
+        let replicated = meta.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
+        let gaps = replicated.map(|(group, shard, _)| Gap { shard: shard.id, group: group.id, since, until });
+        self.record_with_fallback(node, gaps.collect()).await;
     }
 
     /// Reports the gaps of `lagging` to `node`. Returns true if `node` has persisted them.
-    async fn tell(&self, node: NodeId, lacking: NodeId, gaps: &[Gap]) -> bool {
-        if self.is_away(node) {
+    async fn report(&self, node: NodeId, lagging: NodeId, gaps: &[Gap]) -> bool {
+        if self.is_unreachable(node) {
             return false;
         }
-        let body = binary::bytes_of(&(lacking, gaps.to_vec()));
-        let call = self.0.around.nodes.call(node, Call::Gaps, body, self.0.limits.write_timeout);
-        call.await.is_ok_and(|answer| answer == [0])
+        let body = binary::encode(&(lagging, gaps.to_vec()));
+        let call = self.0.context.nodes.call(node, RpcMethod::ReportGaps, body, self.0.limits.write_timeout);
+        call.await.is_ok_and(|response| response == [0])
     }
 
     /// Reports and repairs gaps until the core shuts down.
-    pub(super) async fn fill_gaps(self) {
+    pub(super) async fn run_gap_repair(self) {
         let gaps = &self.0.gaps;
         loop {
             gaps.changed.until(|| !gaps.is_empty() || gaps.is_closed.get()).await;
             if gaps.is_closed.get() {
                 return;
             }
-            let seen = self.tell_others().await.and(self.fill_own().await);
-            if let Err(error) = seen
+            let result = self.report_gaps().await.and(self.repair_local_gaps().await);
+            if let Err(error) = result
                 && !gaps.is_closed.get()
             {
                 tracing::warn!(%error, "failed to persist replication gaps; will retry");
             }
-            self.0.around.runtime.sleep(LOOKS).await;
+            self.0.context.runtime.sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn tell_others(&self) -> Result<()> {
+    async fn report_gaps(&self) -> Result<()> {
         let (inner, mut by_node) = (&*self.0, BTreeMap::<NodeId, Vec<Gap>>::new());
-        for ((node, _), gap) in &inner.gaps.noted.borrow().others {
+        for ((node, _), gap) in &inner.gaps.recorded.borrow().unreported {
             by_node.entry(*node).or_default().push(*gap);
         }
         for (node, gaps) in by_node {
-            let (data, this) = (inner.around.view.current(), inner.around.nodes.this());
+            let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
             // Defer gaps of shards that the local metadata does not include yet.
-            let known = gaps.into_iter().filter(|gap| gap.shard.0 <= data.last_shard_id);
-            let is_its = |gap: &Gap| find(&data, *gap).is_some_and(|shard| shard.is_on(node));
-            let (its, others): (Vec<Gap>, Vec<Gap>) = known.partition(is_its);
-            if !others.is_empty() {
+            let existing = gaps.into_iter().filter(|gap| gap.shard.0 <= meta.last_shard_id);
+            let is_owned = |gap: &Gap| find_shard(&meta, *gap).is_some_and(|shard| shard.is_on(node));
+            let (owned, disowned): (Vec<Gap>, Vec<Gap>) = existing.partition(is_owned);
+            if !disowned.is_empty() {
                 // The node no longer owns these shards. The current owners may have copied them from that
                 // node alone, so they inherit its gaps.
-                for gap in &others {
-                    let owners = find(&data, *gap).into_iter().flat_map(|shard| &shard.owners);
-                    owners.for_each(|owner| inner.gaps.noted.borrow_mut().add(owner.node, *gap));
+                for gap in &disowned {
+                    let owners = find_shard(&meta, *gap).into_iter().flat_map(|shard| &shard.owners);
+                    owners.for_each(|owner| inner.gaps.recorded.borrow_mut().add(owner.node, *gap));
                 }
-                self.forget(node, &others).await?;
+                self.remove_reported(node, &disowned).await?;
             }
-            let knows = match node == this {
-                _ if its.is_empty() => false,
-                true => inner.gaps.note_own(&its).await.is_ok(),
-                false => self.tell(node, node, &its).await,
+            let is_reported = match node == local_node {
+                _ if owned.is_empty() => false,
+                true => inner.gaps.record_local(&owned).await.is_ok(),
+                false => self.report(node, node, &owned).await,
             };
-            if !knows {
+            if !is_reported {
                 continue;
             }
-            let until_ns = inner.around.runtime.monotonic_ns() + TOLD_NS;
-            inner.gaps.told.borrow_mut().extend(its.iter().map(|gap| (node, gap.since, until_ns)));
-            self.forget(node, &its).await?;
+            let until_ns = inner.context.runtime.monotonic_ns() + REPORTED_GRACE_NS;
+            inner
+                .gaps
+                .recently_reported
+                .borrow_mut()
+                .extend(owned.iter().map(|gap| (node, gap.since, until_ns)));
+            self.remove_reported(node, &owned).await?;
         }
         Ok(())
     }
 
     /// Removes reported gaps, except those that have grown since.
-    async fn forget(&self, node: NodeId, told: &[Gap]) -> Result<()> {
+    async fn remove_reported(&self, node: NodeId, reported: &[Gap]) -> Result<()> {
         let gaps = &self.0.gaps;
-        gaps.noted.borrow_mut().others.retain(|(known, _), gap| *known != node || !told.contains(gap));
+        gaps.recorded
+            .borrow_mut()
+            .unreported
+            .retain(|(existing, _), gap| *existing != node || !reported.contains(gap));
         gaps.save().await
     }
 
-    async fn fill_own(&self) -> Result<()> {
+    async fn repair_local_gaps(&self) -> Result<()> {
         let (inner, gaps) = (&*self.0, &self.0.gaps);
-        let all: Vec<Own> = gaps.noted.borrow().own.values().cloned().collect();
-        for own in all {
-            let (data, this) = (inner.around.view.current(), inner.around.nodes.this());
-            if own.gap.shard.0 > data.last_shard_id {
+        let all: Vec<LocalGap> = gaps.recorded.borrow().local.values().cloned().collect();
+        for local in all {
+            let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
+            if local.gap.shard.0 > meta.last_shard_id {
                 continue;
             }
-            let shard = find(&data, own.gap).filter(|shard| shard.is_on(this));
+            let shard = find_shard(&meta, local.gap).filter(|shard| shard.is_on(local_node));
             let owners = shard.into_iter().flat_map(|shard| &shard.owners).map(|owner| owner.node);
-            let others: Vec<NodeId> = owners.filter(|node| *node != this).collect();
-            if others.iter().all(|node| own.given_by(*node) == Some(ALL)) {
+            let others: Vec<NodeId> = owners.filter(|node| *node != local_node).collect();
+            if others.iter().all(|node| local.progress_of(*node) == Some(EXHAUSTED)) {
                 if shard.is_some() && others.is_empty() {
-                    let shard = own.gap.shard;
+                    let shard = local.gap.shard;
                     tracing::error!(
                         %shard,
                         "data loss: hints for this shard were dropped and it has no other replica"
                     );
                 }
-                gaps.noted.borrow_mut().own.retain(|_, known| *known != own);
-                gaps.again.borrow_mut().retain(|(shard, _), _| *shard != own.gap.shard);
+                gaps.recorded.borrow_mut().local.retain(|_, existing| *existing != local);
+                gaps.retry_at_ns.borrow_mut().retain(|(shard, _), _| *shard != local.gap.shard);
                 gaps.save().await?;
                 continue;
             }
-            if own.gap.until == OPEN
-                && shard.is_some_and(|shard| shard.epoch <= (inner.around.common_index)())
+            if local.gap.until == OPEN_ENDED
+                && shard.is_some_and(|shard| shard.epoch <= (inner.context.common_index)())
             {
-                let until = (inner.around.clock)().saturating_add(AHEAD_NS);
-                gaps.noted.borrow_mut().own.entry(own.gap.shard).and_modify(|known| known.gap.until = until);
+                let until = (inner.context.clock)().saturating_add(GAP_LEAD_NS);
+                gaps.recorded
+                    .borrow_mut()
+                    .local
+                    .entry(local.gap.shard)
+                    .and_modify(|existing| existing.gap.until = until);
                 continue;
             }
             for node in others {
-                self.fill_from(node, &own).await?;
+                self.repair_from(node, &local).await?;
             }
         }
         Ok(())
     }
 
     /// Fetches a gap's writes from `node`, if it may have any that were not fetched yet.
-    async fn fill_from(&self, node: NodeId, asked: &Own) -> Result<()> {
+    async fn repair_from(&self, node: NodeId, local_gap: &LocalGap) -> Result<()> {
         let (inner, gaps) = (&*self.0, &self.0.gaps);
-        let (gap, given) = (asked.gap, asked.given_by(node));
+        let (gap, progress) = (local_gap.gap, local_gap.progress_of(node));
         let shard = ShardRef { shard: gap.shard, group: gap.group };
-        let has_more = match given {
+        let has_more = match progress {
             None => true,
-            Some(ALL) => false,
-            Some(_) => (inner.around.arrived)(node) > gap.until,
+            Some(EXHAUSTED) => false,
+            Some(_) => (inner.context.received_until)(node) > gap.until,
         };
-        let (asking, runtime) = ((gap.shard, node), &inner.around.runtime);
-        let is_due = gaps.again.borrow().get(&asking).is_none_or(|again| runtime.monotonic_ns() >= *again);
-        if !has_more || self.is_away(node) || !is_due {
+        let (retry_key, runtime) = ((gap.shard, node), &inner.context.runtime);
+        let is_due = gaps
+            .retry_at_ns
+            .borrow()
+            .get(&retry_key)
+            .is_none_or(|retry_at_ns| runtime.monotonic_ns() >= *retry_at_ns);
+        if !has_more || self.is_unreachable(node) || !is_due {
             return Ok(());
         }
-        let since = given.unwrap_or(gap.since);
-        match (inner.around.fetch)(shard, node, (since, gap.until)).await {
-            Ok(arrived) => {
-                let next = if arrived > gap.until { ALL } else { arrived.max(since) };
+        let since = progress.unwrap_or(gap.since);
+        match (inner.context.fetch)(shard, node, (since, gap.until)).await {
+            Ok(received_until) => {
+                let next = if received_until > gap.until { EXHAUSTED } else { received_until.max(since) };
                 {
-                    let mut noted = gaps.noted.borrow_mut();
+                    let mut recorded = gaps.recorded.borrow_mut();
                     // Discard this progress if the gap changed during the fetch.
-                    let own = noted.own.get_mut(&gap.shard).filter(|own| own.gap == gap);
-                    let Some(own) = own.filter(|own| own.given_by(node) == given) else { return Ok(()) };
-                    own.given.retain(|(known, _)| *known != node);
-                    own.given.push((node, next));
+                    let local = recorded.local.get_mut(&gap.shard).filter(|local| local.gap == gap);
+                    let Some(local) = local.filter(|local| local.progress_of(node) == progress) else {
+                        return Ok(());
+                    };
+                    local.progress.retain(|(existing, _)| *existing != node);
+                    local.progress.push((node, next));
                 }
                 gaps.save().await
             }
             Err(reason) => {
-                if gaps.again.borrow_mut().insert(asking, runtime.monotonic_ns() + AGAIN_NS).is_none() {
+                if gaps
+                    .retry_at_ns
+                    .borrow_mut()
+                    .insert(retry_key, runtime.monotonic_ns() + RETRY_DELAY_NS)
+                    .is_none()
+                {
                     let shard = gap.shard;
                     tracing::warn!(
                         %shard,

@@ -33,16 +33,16 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
 use tidemark_engine::model::{Batch, NodeId, ShardRef};
-use tidemark_engine::task::notify::{Gate, Signal};
-use tidemark_engine::wal::{Entry, entries_of, record_of};
+use tidemark_engine::task::notify::{LocalMutex, Signal};
+use tidemark_engine::wal::{Entry, decode_entries, encode_record};
 use tidemark_meta::View;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::Nodes;
 use super::repair::shard_copy::fetch_newer;
-use super::replication::remote_write::{Lack, Writes};
+use super::replication::remote_write::{GapRecorder, ReplicaService};
 use crate::cores::{Cores, GapClocks, TaggedStats};
-use gaps::{Gap, Gaps};
+use gaps::{Gap, GapStore};
 use queue::Queue;
 
 /// Writers wait while this many bytes are being appended to queues.
@@ -51,14 +51,14 @@ const PENDING_BYTES_MAX: u64 = 32 << 20;
 /// Stores writes for replicas that could not accept them.
 pub trait Hints {
     /// Queues writes for `node`. They are durable when the future completes.
-    fn keep(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
+    fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
 
     /// Records gaps for writes that could not be queued, so that `node` fetches them from other replicas.
-    fn note_unkept(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()>;
+    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()>;
 
     /// Waits until pending appends are below their limits. Writers call this first, so that a slow disk
     /// causes backpressure and not lost hints.
-    fn room(&self) -> LocalFuture<()>;
+    fn wait_for_capacity(&self) -> LocalFuture<()>;
 
     /// Returns the lowest HLC timestamp of each queue, with its target node. Returns `None` while queues are
     /// still being recovered.
@@ -82,38 +82,38 @@ pub struct HintLimits {
     pub retry: Duration,
     pub retry_max: Duration,
     /// Maximum number of queues that are replayed concurrently.
-    pub sending_max: usize,
+    pub concurrency_max: usize,
     /// Target size of a replay RPC. Records are added until it is reached.
-    pub call_bytes: u64,
+    pub batch_bytes: u64,
     /// Maximum number of pending appends.
     pub pending_max: usize,
     /// Interval between checks for expired hints.
-    pub purge: Duration,
+    pub purge_interval: Duration,
     /// Timeout for RPCs to the target.
     pub write_timeout: Duration,
 }
 
 impl HintLimits {
     /// Divides the configured limits among `cores` cores.
-    pub fn of(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
-        let part = |whole: u64| whole.div_ceil(cores as u64);
+    pub fn per_core(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
+        let share = |total: u64| total.div_ceil(cores as u64);
         Self {
-            bytes_max: part(config.max_size.0),
+            bytes_max: share(config.max_size.0),
             age_max: config.max_age.std(),
-            rate_bytes: part(config.retry_rate_limit.0),
+            rate_bytes: share(config.retry_rate_limit.0),
             retry: config.retry_interval.std(),
             retry_max: config.retry_max_interval.std(),
-            sending_max: part(config.retry_concurrency).max(1) as usize,
-            call_bytes: config.batch_size.0,
-            pending_max: part(config.max_writes_pending).max(1) as usize,
-            purge: config.purge_interval.std(),
+            concurrency_max: share(config.retry_concurrency).max(1) as usize,
+            batch_bytes: config.batch_size.0,
+            pending_max: share(config.max_writes_pending).max(1) as usize,
+            purge_interval: config.purge_interval.std(),
             write_timeout,
         }
     }
 }
 
 /// The dependencies of a core's hint queues.
-pub struct Surroundings {
+pub struct HintContext {
     pub runtime: Runtime,
     pub view: View,
     pub nodes: Rc<dyn Nodes>,
@@ -121,11 +121,11 @@ pub struct Surroundings {
     pub core: (usize, usize),
     /// Handles [`RpcMethod::Write`](super::RpcMethod::Write) locally. A node can have hints for itself,
     /// because its own cores may reject a write.
-    pub own: Own,
+    pub write_locally: LocalWriteFn,
     /// See [`fetch_newer`].
-    pub fetch: Fetch,
+    pub fetch: FetchFn,
     /// Returns the timestamp below which a node last reported having received all writes pushed to it.
-    pub arrived: Rc<dyn Fn(NodeId) -> u64>,
+    pub received_until: Rc<dyn Fn(NodeId) -> u64>,
     /// Returns the current HLC timestamp.
     pub clock: Rc<dyn Fn() -> u64>,
     /// Returns the metadata index that every node has applied, including unreachable ones.
@@ -133,35 +133,35 @@ pub struct Surroundings {
 }
 
 /// See [`HintContext::fetch`].
-pub type Fetch = Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
+pub type FetchFn = Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
 
 /// See [`HintContext::write_locally`].
-pub type Own = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
+pub type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
 
-impl Surroundings {
-    pub fn of(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
-        let writes = Rc::new(Writes::new(cores.clone(), Rc::clone(&nodes)));
-        let (fetching, asked, heard) = (cores.clone(), Rc::clone(&nodes), cores.clone());
-        let (counting, watching) = (cores.clone(), cores.clone());
+impl HintContext {
+    pub fn new(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
+        let writes = Rc::new(ReplicaService::new(cores.clone(), Rc::clone(&nodes)));
+        let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
+        let (clock_cores, index_cores) = (cores.clone(), cores.clone());
         Self {
-            common_index: Rc::new(move || watching.lag().common_index),
-            clock: Rc::new(move || counting.version().0),
+            common_index: Rc::new(move || index_cores.cluster_progress().common_index),
+            clock: Rc::new(move || clock_cores.version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
             nodes,
             core: (cores.this(), cores.count()),
-            own: Rc::new(move |body| {
+            write_locally: Rc::new(move |body| {
                 let writes = Rc::clone(&writes);
                 Box::pin(async move { writes.write(&body).await })
             }),
             fetch: Rc::new(move |shard, node, span| {
-                let (cores, nodes) = (fetching.clone(), Rc::clone(&asked));
+                let (cores, nodes) = (fetch_cores.clone(), Rc::clone(&fetch_nodes));
                 Box::pin(async move { fetch_newer(&cores, &*nodes, shard, node, span).await })
             }),
-            arrived: Rc::new(move |node| {
-                let lag = heard.lag();
-                let heard = lag.arrived_at.iter().find(|(known, _)| *known == node);
-                heard.map_or(0, |(_, clock)| *clock)
+            received_until: Rc::new(move |node| {
+                let progress = progress_source.cluster_progress();
+                let progress_source = progress.arrived_by_node.iter().find(|(id, _)| *id == node);
+                progress_source.map_or(0, |(_, clock)| *clock)
             }),
         }
     }
@@ -172,21 +172,21 @@ pub struct HintQueues<D: Disk>(Rc<Inner<D>>);
 
 struct Inner<D: Disk> {
     disk: D,
-    around: Surroundings,
+    context: HintContext,
     limits: HintLimits,
     queues: RefCell<BTreeMap<(NodeId, u64), Rc<Queue<D>>>>,
-    opening: Gate,
+    open_lock: LocalMutex,
     /// The number of queues found at startup that are not recovered yet.
-    unread: Cell<usize>,
+    unrecovered: Cell<usize>,
     /// Raised when all queues are recovered.
-    read: Signal,
+    recovered: Signal,
     /// The number and total bytes of pending appends.
     pending: Cell<(usize, u64)>,
     /// Raised when a pending append finishes.
     written: Signal,
-    sending: Cell<usize>,
-    gaps: Gaps<D>,
-    giving_up: Gate,
+    active_replays: Cell<usize>,
+    gaps: GapStore<D>,
+    drop_lock: LocalMutex,
 }
 
 impl<D: Disk> Clone for HintQueues<D> {
@@ -198,31 +198,31 @@ impl<D: Disk> Clone for HintQueues<D> {
 impl<D: Disk> HintQueues<D> {
     /// Starts recovering and replaying the existing queues of this core and of cores that no longer exist.
     /// Recovery runs in the background, because the queues may be large.
-    pub async fn open(disk: D, around: Surroundings, limits: HintLimits) -> Result<Self> {
-        let (core, cores) = around.core;
-        let gaps = Gaps::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
+    pub async fn open(disk: D, context: HintContext, limits: HintLimits) -> Result<Self> {
+        let (core, cores) = context.core;
+        let gaps = GapStore::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
         let queues = Self(Rc::new(Inner {
             disk,
-            around,
+            context,
             limits,
             queues: RefCell::default(),
-            opening: Gate::new(),
-            unread: Cell::default(),
-            read: Signal::new(),
+            open_lock: LocalMutex::new(),
+            unrecovered: Cell::default(),
+            recovered: Signal::new(),
             pending: Cell::default(),
             written: Signal::new(),
-            sending: Cell::default(),
+            active_replays: Cell::default(),
             gaps,
-            giving_up: Gate::new(),
+            drop_lock: LocalMutex::new(),
         }));
-        queues.0.around.runtime.spawn(Priority::Background, queues.clone().fill_gaps());
-        let mut left = queue::found(&queues.0.disk).await?;
-        left.retain(|(_, number)| queues.is_own(*number));
-        queues.0.unread.set(left.len());
-        let reading = queues.clone();
-        queues.0.around.runtime.spawn(Priority::Background, async move {
-            for (node, number) in left {
-                let was_whole = reading.take_over(node, number).await.unwrap_or_else(|error| {
+        queues.0.context.runtime.spawn(Priority::Background, queues.clone().run_gap_repair());
+        let mut existing = queue::list_queues(&queues.0.disk).await?;
+        existing.retain(|(_, number)| queues.is_assigned(*number));
+        queues.0.unrecovered.set(existing.len());
+        let recovering = queues.clone();
+        queues.0.context.runtime.spawn(Priority::Background, async move {
+            for (node, number) in existing {
+                let was_intact = recovering.recover_queue(node, number).await.unwrap_or_else(|error| {
                     tracing::error!(
                         %node,
                         number,
@@ -231,98 +231,98 @@ impl<D: Disk> HintQueues<D> {
                     );
                     false
                 });
-                if !was_whole {
-                    reading.note_damaged(node).await;
+                if !was_intact {
+                    recovering.record_corrupt_hints(node).await;
                 }
-                reading.0.unread.set(reading.0.unread.get() - 1);
+                recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
             }
-            reading.0.read.raise();
+            recovering.0.recovered.raise();
         });
         Ok(queues)
     }
 
     /// Recovers a queue and returns true if it was intact. The process may have stopped while a write existed
     /// only in this queue, so the newest hints are also queued for all other owners.
-    async fn take_over(&self, node: NodeId, number: u64) -> Result<bool> {
+    async fn recover_queue(&self, node: NodeId, number: u64) -> Result<bool> {
         let queue = self.queue(node, number).await?;
-        let Some(((first, last), since)) = queue.last_moments else { return Ok(queue.was_whole) };
+        let Some(((first, last), since)) = queue.recovered_tail else { return Ok(queue.was_intact) };
         let mut records = queue.read((first, last)).await?;
         while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
-            let (data, mut by_owner) = (self.0.around.view.current(), BTreeMap::<_, Vec<_>>::new());
-            for entry in entries_of(record.body).unwrap_or_default() {
+            let (meta, mut by_owner) = (self.0.context.view.current(), BTreeMap::<_, Vec<_>>::new());
+            for entry in decode_entries(record.body).unwrap_or_default() {
                 let Entry::Write { shard, group, batch } = entry else { continue };
-                let is_late = Batch::version_of(batch).is_some_and(|(clock, _)| clock >= since);
-                let info = data.live_group(group).and_then(|group| group.shard(shard)).filter(|_| is_late);
+                let is_recent = Batch::peek_version(batch).is_some_and(|(clock, _)| clock >= since);
+                let info = meta.live_group(group).and_then(|group| group.shard(shard)).filter(|_| is_recent);
                 for owner in info.into_iter().flat_map(|info| &info.owners).filter(|owner| owner.node != node)
                 {
                     by_owner.entry(owner.node).or_default().push(Entry::Write { shard, group, batch });
                 }
             }
             for (owner, entries) in by_owner {
-                if self.keep(owner, &entries).await.is_err() {
-                    self.note_anywhere(owner, queue::gaps_of(&entries)).await;
+                if self.enqueue(owner, &entries).await.is_err() {
+                    self.record_with_fallback(owner, queue::gaps_of(&entries)).await;
                 }
             }
         }
-        Ok(queue.was_whole)
+        Ok(queue.was_intact)
     }
 
     /// Returns true if this core is responsible for queues with this number.
-    fn is_own(&self, number: u64) -> bool {
-        number % self.0.around.core.1 as u64 == self.0.around.core.0 as u64
+    fn is_assigned(&self, number: u64) -> bool {
+        number % self.0.context.core.1 as u64 == self.0.context.core.0 as u64
     }
 
     /// Returns a queue, opening or creating it if necessary.
     async fn queue(&self, node: NodeId, number: u64) -> Result<Rc<Queue<D>>> {
         let inner = &*self.0;
-        let _inside = inner.opening.enter().await;
+        let _guard = inner.open_lock.lock().await;
         if let Some(queue) = inner.queues.borrow().get(&(node, number)) {
             return Ok(Rc::clone(queue));
         }
         let queue = Rc::new(Queue::open(inner.disk.clone(), node, number).await?);
         inner.queues.borrow_mut().insert((node, number), Rc::clone(&queue));
-        let sending = replay::run(self.clone(), Rc::clone(&queue));
-        inner.around.runtime.spawn(Priority::Background, sending);
+        let replay = replay::run(self.clone(), Rc::clone(&queue));
+        inner.context.runtime.spawn(Priority::Background, replay);
         Ok(queue)
     }
 
     async fn append(&self, node: NodeId, record: Record) -> Result<()> {
         let inner = &*self.0;
-        let number = inner.around.core.0 as u64;
+        let number = inner.context.core.0 as u64;
         let queue = self.queue(node, number).await?;
         queue.append(record).await?;
-        self.drop_what_is_too_much().await
+        self.enforce_size_limit().await
     }
 
     /// Drops the oldest segment of the largest queue until the total size is within the limit.
-    async fn drop_what_is_too_much(&self) -> Result<()> {
+    async fn enforce_size_limit(&self) -> Result<()> {
         loop {
             let queues: Vec<_> = self.0.queues.borrow().values().cloned().collect();
             if queues.iter().map(|queue| queue.bytes()).sum::<u64>() <= self.0.limits.bytes_max {
                 return Ok(());
             }
             let Some(largest) = queues.iter().max_by_key(|queue| queue.bytes()) else { return Ok(()) };
-            self.give_up(largest, "max-size exceeded").await?;
+            self.drop_oldest_segment(largest, "max-size exceeded").await?;
         }
     }
 
     /// Drops a queue's oldest segment after durably recording the resulting gaps.
-    async fn give_up(&self, queue: &Queue<D>, why: &str) -> Result<()> {
-        let _inside = self.0.giving_up.enter().await;
+    async fn drop_oldest_segment(&self, queue: &Queue<D>, reason: &str) -> Result<()> {
+        let _guard = self.0.drop_lock.lock().await;
         let Some((first, gaps)) = queue.oldest_segment().await? else { return Ok(()) };
-        self.0.gaps.note(queue.node, &gaps).await?;
-        queue.drop_oldest(first, why).await
+        self.0.gaps.record(queue.node, &gaps).await?;
+        queue.drop_oldest(first, reason).await
     }
 
     /// Returns a callback that durably records gaps and thereby schedules their repair.
-    pub fn noting(&self) -> Lack {
+    pub fn gap_recorder(&self) -> GapRecorder {
         let queues = self.clone();
         Rc::new(move |node, gaps| {
             let queues = queues.clone();
             Box::pin(async move {
-                match node == queues.0.around.nodes.this() {
-                    true => queues.0.gaps.note_own(&gaps).await,
-                    false => queues.0.gaps.note(node, &gaps).await,
+                match node == queues.0.context.nodes.local_id() {
+                    true => queues.0.gaps.record_local(&gaps).await,
+                    false => queues.0.gaps.record(node, &gaps).await,
                 }
             })
         })
@@ -338,57 +338,57 @@ impl<D: Disk> HintQueues<D> {
 }
 
 /// Counts an append as pending until dropped.
-struct Pending<'a, D: Disk> {
-    of: &'a Inner<D>,
+struct PendingAppend<'a, D: Disk> {
+    inner: &'a Inner<D>,
     bytes: u64,
 }
 
-impl<'a, D: Disk> Pending<'a, D> {
-    fn new(of: &'a Inner<D>, bytes: u64) -> Self {
-        let (count, sum) = of.pending.get();
-        of.pending.set((count + 1, sum + bytes));
-        Self { of, bytes }
+impl<'a, D: Disk> PendingAppend<'a, D> {
+    fn new(inner: &'a Inner<D>, bytes: u64) -> Self {
+        let (count, sum) = inner.pending.get();
+        inner.pending.set((count + 1, sum + bytes));
+        Self { inner, bytes }
     }
 }
 
-impl<D: Disk> Drop for Pending<'_, D> {
+impl<D: Disk> Drop for PendingAppend<'_, D> {
     fn drop(&mut self) {
-        let (count, sum) = self.of.pending.get();
-        self.of.pending.set((count - 1, sum - self.bytes));
-        self.of.written.raise();
+        let (count, sum) = self.inner.pending.get();
+        self.inner.pending.set((count - 1, sum - self.bytes));
+        self.inner.written.raise();
     }
 }
 
 impl<D: Disk> Hints for HintQueues<D> {
-    fn keep(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>> {
-        let (record, queues) = (record_of(entries), self.clone());
+    fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>> {
+        let (record, queues) = (encode_record(entries), self.clone());
         Box::pin(async move {
-            let _pending = Pending::new(&queues.0, record.body_len() as u64);
+            let _pending = PendingAppend::new(&queues.0, record.body_len() as u64);
             queues.append(node, record).await
         })
     }
 
-    fn note_unkept(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()> {
+    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()> {
         let queues = self.clone();
-        Box::pin(async move { queues.note_anywhere(node, gaps).await })
+        Box::pin(async move { queues.record_with_fallback(node, gaps).await })
     }
 
-    fn room(&self) -> LocalFuture<()> {
+    fn wait_for_capacity(&self) -> LocalFuture<()> {
         let queues = self.clone();
         Box::pin(async move {
             let inner = &*queues.0;
-            let has_room = || {
+            let has_capacity = || {
                 let (count, bytes) = inner.pending.get();
                 count < inner.limits.pending_max && bytes < PENDING_BYTES_MAX
             };
-            inner.written.until(has_room).await;
+            inner.written.until(has_capacity).await;
         })
     }
 
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>> {
         let queues = self.0.queues.borrow();
         let oldest = queues.values().filter_map(|queue| Some((queue.node, queue.oldest()?)));
-        (self.0.unread.get() == 0).then(|| oldest.collect())
+        (self.0.unrecovered.get() == 0).then(|| oldest.collect())
     }
 
     fn gaps(&self) -> GapClocks {
@@ -397,24 +397,21 @@ impl<D: Disk> Hints for HintQueues<D> {
 
     fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.0.queues.borrow();
-        let of_queue = |queue: &Rc<Queue<D>>| TaggedStats {
+        let queue_stats = |queue: &Rc<Queue<D>>| TaggedStats {
             name: PROCESSOR,
-            tags: vec![
-                ("node", queue.node.to_string()),
-                ("path", format!("{}/{}", queue::FOLDER, queue.node)),
-            ],
-            values: queue.values(),
+            tags: vec![("node", queue.node.to_string()), ("path", format!("{}/{}", queue::DIR, queue.node))],
+            values: queue.statistics(),
         };
-        let mut stats: Vec<_> = queues.values().map(of_queue).collect();
+        let mut stats: Vec<_> = queues.values().map(queue_stats).collect();
         if !queues.is_empty() || self.0.gaps.count() > 0 {
-            let sum = |at: fn(&Queue<D>) -> u64| queues.values().map(|queue| at(queue)).sum();
+            let sum = |counter: fn(&Queue<D>) -> u64| queues.values().map(|queue| counter(queue)).sum();
             stats.push(TaggedStats {
                 name: "hh",
-                tags: vec![("path", queue::FOLDER.to_owned())],
+                tags: vec![("path", queue::DIR.to_owned())],
                 values: vec![
                     ("gaps", self.0.gaps.count()),
-                    ("writeShardReq", sum(|queue| queue.counts.kept.get())),
-                    ("writeShardReqPoints", sum(|queue| queue.counts.kept_points.get())),
+                    ("writeShardReq", sum(|queue| queue.counts.queued.get())),
+                    ("writeShardReqPoints", sum(|queue| queue.counts.queued_points.get())),
                 ],
             });
         }

@@ -6,17 +6,17 @@ use std::rc::Rc;
 
 use tidemark_engine::disk::{Disk, remove_own_files};
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay, remove_journal};
-use tidemark_engine::model::batch::outline;
+use tidemark_engine::model::batch::peek_header;
 use tidemark_engine::model::{NodeId, ShardId};
-use tidemark_engine::task::notify::{Gate, Signal};
-use tidemark_engine::wal::{Entry, entries_of};
+use tidemark_engine::task::notify::{LocalMutex, Signal};
+use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};
 
 use super::gaps::Gap;
-use crate::cluster::replication::watermark::SETTLED_NS;
+use crate::cluster::replication::watermark::REPLICATION_WINDOW_NS;
 
 /// The parent directory of all queues.
-pub const FOLDER: &str = "hints";
+pub const DIR: &str = "hints";
 
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
 const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
@@ -24,67 +24,67 @@ const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..Jo
 pub struct Queue<D: Disk> {
     pub node: NodeId,
     pub number: u64,
-    pub folder: String,
+    pub dir: String,
     /// True if no corruption was found when the queue was opened.
-    pub was_whole: bool,
+    pub was_intact: bool,
     /// The range of records written shortly before the last shutdown or crash, and the HLC timestamp at which
     /// that period began.
-    pub last_moments: Option<((u64, u64), u64)>,
+    pub recovered_tail: Option<((u64, u64), u64)>,
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
     /// The sequence number of the oldest record that the target has not acknowledged.
     next: Cell<u64>,
     /// Group commit: appends that arrive during a write are combined into the next record.
-    gathering: RefCell<Rc<Group>>,
-    writing: Gate,
+    pending_group: RefCell<Rc<CommitGroup>>,
+    write_lock: LocalMutex,
     /// Raised after each append and on close.
-    pub filled: Signal,
+    pub appended: Signal,
     is_closed: Cell<bool>,
-    pub counts: Counts,
+    pub counts: QueueCounters,
 }
 
 /// Appends that are committed as one record.
 #[derive(Default)]
-struct Group {
+struct CommitGroup {
     record: RefCell<Option<Record>>,
-    written: OnceCell<Result<()>>,
+    result: OnceCell<Result<()>>,
 }
 
 /// A journal segment, which is the unit in which hints are removed.
 struct Segment {
     /// The sequence number of the first record.
     first: u64,
-    writes: Kept,
+    writes: HintSummary,
 }
 
 /// A summary of a set of hinted writes.
 #[derive(Default)]
-struct Kept {
+struct HintSummary {
     count: u64,
     /// The gap that each shard would have if these hints were dropped.
     gaps: BTreeMap<ShardId, Gap>,
 }
 
-impl Kept {
-    fn of(entries: &[Entry<'_>]) -> Self {
-        let mut kept = Self { count: entries.len() as u64, ..Self::default() };
+impl HintSummary {
+    fn from_entries(entries: &[Entry<'_>]) -> Self {
+        let mut summary = Self { count: entries.len() as u64, ..Self::default() };
         for entry in entries {
             if let Entry::Write { shard, group, .. } = entry {
-                let clock = outline_of(entry).1;
-                kept.add_gap(Gap { shard: *shard, group: *group, since: clock, until: clock });
+                let clock = points_and_timestamp(entry).1;
+                summary.add_gap(Gap { shard: *shard, group: *group, since: clock, until: clock });
             }
         }
-        kept
+        summary
     }
 
     fn add_gap(&mut self, gap: Gap) {
-        self.gaps.entry(gap.shard).and_modify(|known| *known = known.and(gap)).or_insert(gap);
+        self.gaps.entry(gap.shard).and_modify(|existing| *existing = existing.merge(gap)).or_insert(gap);
     }
 
-    fn add(&mut self, more: Self) {
-        self.count += more.count;
-        more.gaps.into_values().for_each(|gap| self.add_gap(gap));
+    fn add(&mut self, other: Self) {
+        self.count += other.count;
+        other.gaps.into_values().for_each(|gap| self.add_gap(gap));
     }
 
     /// Returns the lowest HLC timestamp of the writes.
@@ -99,9 +99,9 @@ impl Kept {
 
 /// Counters since startup.
 #[derive(Default)]
-pub struct Counts {
-    pub kept: Cell<u64>,
-    pub kept_points: Cell<u64>,
+pub struct QueueCounters {
+    pub queued: Cell<u64>,
+    pub queued_points: Cell<u64>,
     pub dropped: Cell<u64>,
     pub calls: Cell<u64>,
     pub calls_failed: Cell<u64>,
@@ -110,109 +110,110 @@ pub struct Counts {
     pub bytes_written: Cell<u64>,
 }
 
-pub fn add(to: &Cell<u64>, amount: u64) {
-    to.set(to.get() + amount);
+pub fn add(counter: &Cell<u64>, amount: u64) {
+    counter.set(counter.get() + amount);
 }
 
 /// Returns the gaps that a replica has if it does not receive these writes.
 pub fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
-    Kept::of(entries).gaps.into_values().collect()
+    HintSummary::from_entries(entries).gaps.into_values().collect()
 }
 
 /// Returns an entry's point count and HLC timestamp.
-fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
+fn points_and_timestamp(entry: &Entry<'_>) -> (u64, u64) {
     match entry {
-        Entry::Write { batch, .. } => outline(batch).map_or((0, 0), |(version, rows)| (rows, version)),
+        Entry::Write { batch, .. } => peek_header(batch).map_or((0, 0), |(version, rows)| (rows, version)),
         _ => (0, 0),
     }
 }
 
 /// Returns the target node and number of every queue on disk.
-pub async fn found<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
-    let mut found = Vec::new();
-    for node in disk.list(FOLDER).await?.into_iter().filter(|entry| entry.is_dir) {
+pub async fn list_queues<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
+    let mut queues = Vec::new();
+    for node in disk.list(DIR).await?.into_iter().filter(|entry| entry.is_dir) {
         let Ok(id) = node.name.parse() else { continue };
-        for queue in disk.list(&format!("{FOLDER}/{}", node.name)).await? {
-            found.extend(queue.name.parse().ok().filter(|_| queue.is_dir).map(|number| (NodeId(id), number)));
+        for queue in disk.list(&format!("{DIR}/{}", node.name)).await? {
+            queues
+                .extend(queue.name.parse().ok().filter(|_| queue.is_dir).map(|number| (NodeId(id), number)));
         }
     }
-    Ok(found)
+    Ok(queues)
 }
 
 impl<D: Disk> Queue<D> {
     /// Opens the queue and recovers the hints that were left at the last shutdown.
     pub async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
-        let folder = format!("{FOLDER}/{node}/{number}");
-        let mut replay = Replay::open(disk.clone(), &folder, OPTIONS).await?;
+        let dir = format!("{DIR}/{node}/{number}");
+        let mut replay = Replay::open(disk.clone(), &dir, OPTIONS).await?;
         let mut segments: VecDeque<Segment> = VecDeque::new();
         while let Some(record) = replay.next().await? {
-            let entries = entries_of(record.body).unwrap_or_default();
-            note(&mut segments, record.segment.first, Kept::of(&entries));
+            let entries = decode_entries(record.body).unwrap_or_default();
+            add_to_segment(&mut segments, record.segment.first_sequence, HintSummary::from_entries(&entries));
         }
         let (journal, report) = replay.finish(0).await?;
-        for damage in &report.damages {
+        for corruption in &report.corruptions {
             tracing::error!(
-                file = damage.file,
-                offset = damage.offset,
-                reason = damage.what,
+                file = corruption.file,
+                offset = corruption.offset,
+                reason = corruption.reason,
                 "hint queue is corrupt"
             );
         }
         let next = segments.front().map_or(journal.next_sequence(), |oldest| oldest.first);
         let newest = segments.iter().map(|segment| segment.writes.newest()).max();
-        let since = newest.unwrap_or(0).saturating_sub(SETTLED_NS);
-        let late = segments.iter().find(|segment| segment.writes.newest() >= since);
+        let since = newest.unwrap_or(0).saturating_sub(REPLICATION_WINDOW_NS);
+        let tail_start = segments.iter().find(|segment| segment.writes.newest() >= since);
         Ok(Self {
-            last_moments: late.map(|segment| ((segment.first, journal.next_sequence() - 1), since)),
+            recovered_tail: tail_start.map(|segment| ((segment.first, journal.next_sequence() - 1), since)),
             node,
             number,
-            folder,
-            was_whole: report.damages.is_empty(),
+            dir,
+            was_intact: report.corruptions.is_empty(),
             disk,
             journal,
             segments: RefCell::new(segments),
             next: Cell::new(next),
-            gathering: RefCell::default(),
-            writing: Gate::new(),
-            filled: Signal::new(),
+            pending_group: RefCell::default(),
+            write_lock: LocalMutex::new(),
+            appended: Signal::new(),
             is_closed: Cell::new(false),
-            counts: Counts::default(),
+            counts: QueueCounters::default(),
         })
     }
 
     /// Appends a record, which is durable when this returns.
     pub async fn append(&self, record: Record) -> Result<()> {
-        let group = Rc::clone(&self.gathering.borrow());
+        let group = Rc::clone(&self.pending_group.borrow());
         match &mut *group.record.borrow_mut() {
-            Some(gathered) => gathered.extend_from_slice(record.body()),
+            Some(combined) => combined.extend_from_slice(record.body()),
             none => *none = Some(record),
         }
-        let _inside = self.writing.enter().await;
-        if let Some(written) = group.written.get() {
+        let _guard = self.write_lock.lock().await;
+        if let Some(written) = group.result.get() {
             return written.clone();
         }
-        self.gathering.take();
-        let gathered = group.record.take();
-        let written = match gathered {
+        self.pending_group.take();
+        let combined = group.record.take();
+        let written = match combined {
             Some(record) => self.write(record).await,
             // The task that was writing this group was canceled.
             None => Err(Error::Cancelled),
         };
-        let _ = group.written.set(written.clone());
+        let _ = group.result.set(written.clone());
         written
     }
 
     async fn write(&self, record: Record) -> Result<()> {
         let bytes = record.body_len() as u64;
-        let entries = entries_of(record.body()).unwrap_or_default();
-        let writes = Kept::of(&entries);
-        let points = entries.iter().map(|entry| outline_of(entry).0).sum();
+        let entries = decode_entries(record.body()).unwrap_or_default();
+        let writes = HintSummary::from_entries(&entries);
+        let points = entries.iter().map(|entry| points_and_timestamp(entry).0).sum();
         let appended = self.journal.append_record(record).await?;
-        add(&self.counts.kept, writes.count);
-        note(&mut self.segments.borrow_mut(), appended.segment.first, writes);
-        add(&self.counts.kept_points, points);
+        add(&self.counts.queued, writes.count);
+        add_to_segment(&mut self.segments.borrow_mut(), appended.segment.first_sequence, writes);
+        add(&self.counts.queued_points, points);
         add(&self.counts.bytes_written, bytes);
-        self.filled.raise();
+        self.appended.raise();
         Ok(())
     }
 
@@ -224,17 +225,17 @@ impl<D: Disk> Queue<D> {
 
     /// Opens a reader for an inclusive range of records. Appends may continue concurrently.
     pub async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
-        let mut replay = Replay::open(self.disk.clone(), &self.folder, OPTIONS).await?;
-        replay.keep_only(first..=last);
+        let mut replay = Replay::open(self.disk.clone(), &self.dir, OPTIONS).await?;
+        replay.restrict_to(first..=last);
         Ok(replay)
     }
 
     /// Marks all records up to and including `through` as delivered.
-    pub async fn taken(&self, through: u64) -> Result<()> {
+    pub async fn acknowledge(&self, through: u64) -> Result<()> {
         self.next.set(self.next.get().max(through + 1));
         if self.unsent().is_none() {
             // The queue is empty, so free all of its disk space.
-            self.journal.rest().await?;
+            self.journal.roll_to_empty().await?;
         }
         self.release().await
     }
@@ -267,7 +268,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Drops the oldest segment if it still starts at sequence number `first`.
-    pub async fn drop_oldest(&self, first: u64, why: &str) -> Result<()> {
+    pub async fn drop_oldest(&self, first: u64, reason: &str) -> Result<()> {
         let dropped = {
             let mut segments = self.segments.borrow_mut();
             let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
@@ -279,7 +280,7 @@ impl<D: Disk> Queue<D> {
         tracing::warn!(
             node = %self.node,
             writes = dropped,
-            reason = why,
+            reason = reason,
             "dropped hints; the node will fetch these writes from other replicas"
         );
         self.release().await
@@ -299,7 +300,7 @@ impl<D: Disk> Queue<D> {
         if self.segments.borrow().is_empty() { 0 } else { self.journal.live_bytes() }
     }
 
-    pub fn values(&self) -> Vec<(&'static str, u64)> {
+    pub fn statistics(&self) -> Vec<(&'static str, u64)> {
         let counts = &self.counts;
         let waiting = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
         vec![
@@ -311,8 +312,8 @@ impl<D: Disk> Queue<D> {
             ("writeNodeReq", counts.calls.get()),
             ("writeNodeReqFail", counts.calls_failed.get()),
             ("writeNodeReqPoints", counts.sent_points.get()),
-            ("writeShardReq", counts.kept.get()),
-            ("writeShardReqPoints", counts.kept_points.get()),
+            ("writeShardReq", counts.queued.get()),
+            ("writeShardReqPoints", counts.queued_points.get()),
         ]
     }
 
@@ -322,20 +323,20 @@ impl<D: Disk> Queue<D> {
 
     pub async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
-        self.filled.raise();
+        self.appended.raise();
         self.journal.close().await
     }
 
     /// Closes the queue and deletes its files.
     pub async fn remove(&self) -> Result<()> {
         self.close().await?;
-        remove_journal(&self.disk, &self.folder).await?;
-        remove_own_files(&self.disk, &format!("{FOLDER}/{}", self.node), |_| false).await?;
+        remove_journal(&self.disk, &self.dir).await?;
+        remove_own_files(&self.disk, &format!("{DIR}/{}", self.node), |_| false).await?;
         Ok(())
     }
 }
 
-fn note(segments: &mut VecDeque<Segment>, first: u64, writes: Kept) {
+fn add_to_segment(segments: &mut VecDeque<Segment>, first: u64, writes: HintSummary) {
     match segments.back_mut() {
         Some(segment) if segment.first == first => segment.writes.add(writes),
         _ => segments.push_back(Segment { first, writes }),

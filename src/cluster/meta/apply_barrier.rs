@@ -11,45 +11,47 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{bytes_of, whole};
-use tidemark_engine::task::join::together;
+use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::task::join::join_all;
 
-use crate::cluster::{Call, NodeState, Nodes};
+use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// A healthy node needs only two disk writes to apply a command.
-const WAIT_MAX: Duration = Duration::from_millis(500);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for peers to apply metadata commands.
 #[derive(Default)]
-pub struct Spread {
+pub struct ApplyBarrier {
     /// The last index that each slow node failed to apply in time.
     missed: RefCell<BTreeMap<NodeId, u64>>,
 }
 
-impl Spread {
+impl ApplyBarrier {
     /// Waits until `members` have applied `index`, or until the timeout. All reachable nodes are known to
     /// have applied `applied_index`.
-    pub async fn wait(&self, nodes: &dyn Nodes, mut members: Vec<NodeId>, index: u64, known: u64) {
-        self.missed.borrow_mut().retain(|_, missed| *missed > known);
+    pub async fn wait(&self, nodes: &dyn Nodes, mut members: Vec<NodeId>, index: u64, applied_index: u64) {
+        self.missed.borrow_mut().retain(|_, missed| *missed > applied_index);
         members.retain(|node| {
-            *node != nodes.this()
-                && nodes.state(*node) != NodeState::Silent
+            *node != nodes.local_id()
+                && nodes.state(*node) != NodeState::Unreachable
                 && !self.missed.borrow().contains_key(node)
         });
-        let asked = members.into_iter().map(async |node| {
-            if nodes.call(node, Call::Reached, bytes_of(&index), WAIT_MAX).await != Ok(bytes_of(&true)) {
+        let requests = members.into_iter().map(async |node| {
+            if nodes.call(node, RpcMethod::WaitApplied, encode(&index), APPLY_TIMEOUT).await
+                != Ok(encode(&true))
+            {
                 self.missed.borrow_mut().insert(node, index);
             }
         });
-        together(asked.collect()).await;
+        join_all(requests.collect()).await;
     }
 }
 
 /// Handles [`RpcMethod::WaitApplied`] on core 0. `cores` is `None` during startup. Returns `None` if the
 /// request cannot be decoded.
 pub async fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
-    let index = whole(body).ok()?;
-    let Some(cores) = cores else { return Some(bytes_of(&false)) };
-    Some(bytes_of(&cores.runtime().timeout(WAIT_MAX, cores.view().reached(index)).await.is_some()))
+    let index = decode_exact(body).ok()?;
+    let Some(cores) = cores else { return Some(encode(&false)) };
+    Some(encode(&cores.runtime().timeout(APPLY_TIMEOUT, cores.view().wait_for_index(index)).await.is_some()))
 }

@@ -15,37 +15,43 @@ use std::time::Duration;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::model::binary::{bytes_of, whole};
-use tidemark_engine::task::join::together;
+use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::task::join::join_all;
 
-use super::raft_transport::CatalogueCalls;
-use crate::cluster::{Call, Nodes};
+use super::raft_transport::MetaService;
+use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
-const FOLDER: &str = "ceiling";
+const DIR: &str = "ceiling";
 
 /// The ceiling is set `CEILING_LEAD_NS` ahead of the clock when the clock is within `CEILING_MARGIN_NS` of
 /// it.
-const AHEAD_NS: u64 = 30_000_000_000;
-const NEAR_NS: u64 = 10_000_000_000;
+const CEILING_LEAD_NS: u64 = 30_000_000_000;
+const CEILING_MARGIN_NS: u64 = 10_000_000_000;
 
 /// Size at which the journal is replaced by its last record: about once an hour.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
-const ANSWER_MAX: Duration = Duration::from_millis(400);
+const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Initializes the clock. Must run on core 0 before any version is assigned.
-pub async fn set<D: Disk>(cores: &Cores, nodes: &dyn Nodes, calls: &CatalogueCalls, disk: &D) -> Result<()> {
-    let others = calls.present().nodes.into_iter().filter(|node| node.id.0 != cores.node());
+pub async fn initialize<D: Disk>(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    meta_service: &MetaService,
+    disk: &D,
+) -> Result<()> {
+    let others =
+        meta_service.meta_with_current_addresses().nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
-    if !exchange(cores, nodes, &addresses).await && !disk.list(FOLDER).await?.is_empty() {
+    if !exchange(cores, nodes, &addresses).await && !disk.list(DIR).await?.is_empty() {
         let (journal, ceiling) = open(disk).await?;
         journal.close().await?;
-        cores.see_clock(ceiling);
+        cores.observe_timestamp(ceiling);
     }
-    calls.tell_clock_of(cores);
+    meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses).await;
     Ok(())
@@ -53,38 +59,39 @@ pub async fn set<D: Disk>(cores: &Cores, nodes: &dyn Nodes, calls: &CatalogueCal
 
 /// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
 async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
-    let ask = async |address: &String| {
-        let call = nodes.call_at(address.clone(), Call::Clock, bytes_of(&cores.version().0), ANSWER_MAX);
-        let answer = cores.runtime().timeout(ANSWER_MAX, call).await?.ok()?;
-        whole::<Option<u64>>(&answer).ok()?.inspect(|clock| cores.see_clock(*clock))
+    let exchange_with = async |address: &String| {
+        let call =
+            nodes.call_at(address.clone(), RpcMethod::SyncClock, encode(&cores.version().0), RPC_TIMEOUT);
+        let response = cores.runtime().timeout(RPC_TIMEOUT, call).await?.ok()?;
+        decode_exact::<Option<u64>>(&response).ok()?.inspect(|clock| cores.observe_timestamp(*clock))
     };
-    together(addresses.iter().map(ask).collect()).await.iter().any(Option::is_some)
+    join_all(addresses.iter().map(exchange_with).collect()).await.iter().any(Option::is_some)
 }
 
 /// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
 /// request cannot be decoded.
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
-    let clock = whole(body).ok()?;
-    Some(bytes_of(&cores.map(|cores| {
-        cores.see_clock(clock);
+    let clock = decode_exact(body).ok()?;
+    Some(encode(&cores.map(|cores| {
+        cores.observe_timestamp(clock);
         cores.version().0
     })))
 }
 
 /// Keeps the persisted ceiling ahead of the clock. Runs on core 0 until shutdown.
-pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
+pub async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
-        let (data, clock) = (cores.view().current(), cores.version().0);
-        if data.nodes.len() < 2 {
-            cores.view().reached(data.index + 1).await;
+        let (meta, clock) = (cores.view().current(), cores.version().0);
+        if meta.nodes.len() < 2 {
+            cores.view().wait_for_index(meta.index + 1).await;
             continue;
         }
-        if cores.ceiling() < clock.saturating_add(NEAR_NS) {
-            let ceiling = clock.saturating_add(AHEAD_NS);
+        if cores.hlc_upper_bound() < clock.saturating_add(CEILING_MARGIN_NS) {
+            let ceiling = clock.saturating_add(CEILING_LEAD_NS);
             let saved = save(&disk, &mut journal, ceiling).await;
             match &saved {
-                Ok(()) => cores.set_ceiling(ceiling),
+                Ok(()) => cores.set_hlc_upper_bound(ceiling),
                 Err(_) if has_failed => {}
                 Err(error) => {
                     tracing::warn!(
@@ -96,39 +103,39 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
             }
             has_failed = saved.is_err();
         }
-        cores.runtime().beat().await;
+        cores.runtime().housekeeping_tick().await;
     }
 }
 
 /// Appends a ceiling, which costs one block. `cached` holds the journal between calls. After an error, the
 /// next call reopens it.
-async fn save<D: Disk>(disk: &D, kept: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
-    let journal = match kept.take() {
+async fn save<D: Disk>(disk: &D, cached: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
+    let journal = match cached.take() {
         Some(journal) => journal,
         None => open(disk).await?.0,
     };
-    let body = bytes_of(&ceiling);
+    let body = encode(&ceiling);
     if journal.live_bytes() < JOURNAL_BYTES_MAX {
         journal.append(&body).await?;
     } else {
         journal.rewrite(&[&body]).await?;
     }
-    *kept = Some(journal);
+    *cached = Some(journal);
     Ok(())
 }
 
 async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
     let mut ceiling = 0;
-    let take = |_, body: &[u8]| {
-        ceiling = whole(body).unwrap_or(ceiling);
+    let on_record = |_, body: &[u8]| {
+        ceiling = decode_exact(body).unwrap_or(ceiling);
         Ok(())
     };
-    let (journal, report) = Journal::open(disk.clone(), FOLDER, JournalOptions::growing(), take).await?;
-    for damage in &report.damages {
+    let (journal, report) = Journal::open(disk.clone(), DIR, JournalOptions::growing(), on_record).await?;
+    for corruption in &report.corruptions {
         tracing::error!(
-            file = damage.file,
-            offset = damage.offset,
-            reason = damage.what,
+            file = corruption.file,
+            offset = corruption.offset,
+            reason = corruption.reason,
             "the persisted clock upper bound is corrupt"
         );
     }
@@ -142,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn saving_the_ceiling_is_one_write_and_takes_bounded_room() {
+    fn saving_ceiling_takes_one_write_and_bounded_space() {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
             for ceiling in 1..=600 {

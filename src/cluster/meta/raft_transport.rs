@@ -5,55 +5,55 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, Coded, Malformed, take_byte};
-use tidemark_meta::{Asked, Command, Data, Link, MetaError, MetaStore, NodeInfo};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
+use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::apply_barrier::{self, Spread};
+use super::apply_barrier::{self, ApplyBarrier};
 use super::clock_sync;
-use crate::cluster::{Answer, Call, Nodes};
+use crate::cluster::{Nodes, Responder, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for requests above `LARGE_REQUEST_BYTES`, which usually carry a snapshot.
-const STATE_MAX: Duration = Duration::from_secs(60);
-const STATE_BYTES: usize = 128 * 1024;
+const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const LARGE_REQUEST_BYTES: usize = 128 * 1024;
 
 /// The error for a joining node whose data directories belong to another cluster.
 pub const FOREIGN_DATA: &str =
     "data belongs to another cluster; start without -join or with empty directories";
 
 /// Carries Raft traffic to the other members.
-pub struct RaftLink {
+pub struct RpcRaftTransport {
     nodes: Rc<dyn Nodes>,
-    spread: Rc<Spread>,
+    barrier: Rc<ApplyBarrier>,
 }
 
-impl RaftLink {
+impl RpcRaftTransport {
     pub fn new(nodes: Rc<dyn Nodes>) -> Self {
-        Self { nodes, spread: Rc::default() }
+        Self { nodes, barrier: Rc::default() }
     }
 }
 
-impl Link for RaftLink {
-    fn ask(&self, node: NodeId, asked: Asked, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
-        let call = match asked {
-            Asked::Messages => Call::Raft,
-            Asked::Propose => Call::Propose,
-            Asked::Index => Call::Catalogue,
+impl RaftTransport for RpcRaftTransport {
+    fn call(&self, node: NodeId, kind: RaftRpc, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
+        let method = match kind {
+            RaftRpc::Messages => RpcMethod::Raft,
+            RaftRpc::Propose => RpcMethod::Propose,
+            RaftRpc::ReadIndex => RpcMethod::ReadIndex,
         };
-        let time = if body.len() > STATE_BYTES { STATE_MAX } else { ANSWER_MAX };
-        let answered = self.nodes.call(node, call, body, time);
-        Box::pin(async move { answered.await.ok() })
+        let timeout = if body.len() > LARGE_REQUEST_BYTES { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
+        let response = self.nodes.call(node, method, body, timeout);
+        Box::pin(async move { response.await.ok() })
     }
 
-    fn spread(&self, members: Vec<NodeId>, index: u64, known: u64) -> LocalFuture<()> {
-        let (nodes, spread) = (Rc::clone(&self.nodes), Rc::clone(&self.spread));
-        Box::pin(async move { spread.wait(&*nodes, members, index, known).await })
+    fn wait_applied(&self, members: Vec<NodeId>, index: u64, applied_index: u64) -> LocalFuture<()> {
+        let (nodes, barrier) = (Rc::clone(&self.nodes), Rc::clone(&self.barrier));
+        Box::pin(async move { barrier.wait(&*nodes, members, index, applied_index).await })
     }
 }
 
@@ -70,111 +70,111 @@ pub struct JoinRequest {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum JoinAnswer {
-    Joined(Joined),
+pub enum JoinResponse {
+    Joined(JoinResult),
     /// The node may not join.
-    Refused(String),
+    Rejected(String),
     /// The join cannot be committed now, for example because there is no leader.
-    Later(String),
+    RetryLater(String),
 }
 
 /// The result of a successful join.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Joined {
+pub struct JoinResult {
     pub cluster: u64,
     pub node: NodeId,
     /// All members, with their current addresses.
     pub nodes: Vec<NodeInfo>,
 }
 
-coded_struct!(JoinRequest { cluster, node, token, member, version });
-coded_struct!(Joined { cluster, node, nodes });
+binary_struct!(JoinRequest { cluster, node, token, member, version });
+binary_struct!(JoinResult { cluster, node, nodes });
 
-impl Coded for JoinAnswer {
+impl BinaryCodec for JoinResponse {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Joined(joined) => {
                 out.push(0);
                 joined.put(out);
             }
-            Self::Refused(why) => {
+            Self::Rejected(reason) => {
                 out.push(1);
-                why.put(out);
+                reason.put(out);
             }
-            Self::Later(why) => {
+            Self::RetryLater(reason) => {
                 out.push(2);
-                why.put(out);
+                reason.put(out);
             }
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            0 => Self::Joined(Coded::take(bytes)?),
-            1 => Self::Refused(Coded::take(bytes)?),
-            2 => Self::Later(Coded::take(bytes)?),
+            0 => Self::Joined(BinaryCodec::take(bytes)?),
+            1 => Self::Rejected(BinaryCodec::take(bytes)?),
+            2 => Self::RetryLater(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown join response")),
         })
     }
 }
 
 /// Handles metadata RPCs on the core that runs the meta store.
-pub struct CatalogueCalls {
+pub struct MetaService {
     meta: MetaStore,
     nodes: Rc<dyn Nodes>,
     runtime: Runtime,
     /// This node's current RPC address.
     address: String,
     /// Old and new addresses of nodes whose address change may not be committed yet, for lack of a leader.
-    moved: RefCell<BTreeMap<NodeId, (String, String)>>,
+    address_changes: RefCell<BTreeMap<NodeId, (String, String)>>,
     /// Set once the clock is initialized.
     cores: OnceCell<Cores>,
 }
 
-impl CatalogueCalls {
+impl MetaService {
     pub fn new(meta: MetaStore, nodes: Rc<dyn Nodes>, runtime: Runtime, address: String) -> Self {
-        Self { meta, nodes, runtime, address, moved: RefCell::default(), cores: OnceCell::new() }
+        Self { meta, nodes, runtime, address, address_changes: RefCell::default(), cores: OnceCell::new() }
     }
 
     /// Starts returning this node's timestamp to peers that are starting.
-    pub(crate) fn tell_clock_of(&self, cores: &Cores) {
+    pub(crate) fn enable_clock_sync(&self, cores: &Cores) {
         let _ = self.cores.set(cores.clone());
     }
 
     /// Handles a metadata RPC. Responds with "unsupported" to any other method.
-    pub async fn serve(&self, from: NodeId, call: Call, body: Vec<u8>, answer: &mut dyn Answer) {
-        let bytes = match call {
-            Call::Raft => self.meta.answer(from, Asked::Messages, body),
-            Call::Propose => self.meta.answer(from, Asked::Propose, body),
-            Call::Catalogue => self.meta.answer(from, Asked::Index, body),
-            Call::Join => match binary::whole(&body) {
-                Ok(request) => binary::bytes_of(&self.join(request).await),
-                Err(_) => return answer.unsupported(),
+    pub async fn serve(&self, from: NodeId, method: RpcMethod, body: Vec<u8>, responder: &mut dyn Responder) {
+        let bytes = match method {
+            RpcMethod::Raft => self.meta.handle_rpc(from, RaftRpc::Messages, body),
+            RpcMethod::Propose => self.meta.handle_rpc(from, RaftRpc::Propose, body),
+            RpcMethod::ReadIndex => self.meta.handle_rpc(from, RaftRpc::ReadIndex, body),
+            RpcMethod::Join => match binary::decode_exact(&body) {
+                Ok(request) => binary::encode(&self.join(request).await),
+                Err(_) => return responder.unsupported(),
             },
-            Call::Clock => match clock_sync::serve(self.cores.get(), &body) {
+            RpcMethod::SyncClock => match clock_sync::serve(self.cores.get(), &body) {
                 Some(bytes) => bytes,
-                None => return answer.unsupported(),
+                None => return responder.unsupported(),
             },
-            Call::Reached => match apply_barrier::serve(self.cores.get(), &body).await {
+            RpcMethod::WaitApplied => match apply_barrier::serve(self.cores.get(), &body).await {
                 Some(bytes) => bytes,
-                None => return answer.unsupported(),
+                None => return responder.unsupported(),
             },
-            _ => return answer.unsupported(),
+            _ => return responder.unsupported(),
         };
         // The caller may have disconnected.
-        let _ = answer.send(bytes).await;
+        let _ = responder.send(bytes).await;
     }
 
-    async fn join(&self, request: JoinRequest) -> JoinAnswer {
+    async fn join(&self, request: JoinRequest) -> JoinResponse {
         let data = self.meta.current();
         if request.cluster != 0 && request.cluster != data.cluster_id {
-            return JoinAnswer::Refused(FOREIGN_DATA.to_owned());
+            return JoinResponse::Rejected(FOREIGN_DATA.to_owned());
         }
         let JoinRequest { node, token, member, version, .. } = request;
-        let known = data.members.iter().find(|info| info.token == token).map(|info| info.node);
+        let existing = data.members.iter().find(|info| info.token == token).map(|info| info.node);
         let address = node.tcp_address.clone();
         let command = Command::Join { node, token, member, version };
-        let id = match known {
+        let id = match existing {
             Some(id) => {
                 // Do not wait for the commit, because the returning member may be needed to elect a leader.
                 let meta = self.meta.clone();
@@ -185,41 +185,43 @@ impl CatalogueCalls {
             }
             None => match self.meta.propose(command).await.outcome {
                 Ok(outcome) => NodeId(outcome.id),
-                Err(error @ MetaError::Unavailable(_)) => return JoinAnswer::Later(error.to_string()),
-                Err(error) => return JoinAnswer::Refused(error.to_string()),
+                Err(error @ MetaError::Unavailable(_)) => return JoinResponse::RetryLater(error.to_string()),
+                Err(error) => return JoinResponse::Rejected(error.to_string()),
             },
         };
-        let before = data.node(id).map(|node| node.tcp_address.clone()).unwrap_or_default();
-        self.moved.borrow_mut().insert(id, (before, address));
-        let present = self.present();
-        self.nodes.follow(self.nodes.this(), &present);
-        JoinAnswer::Joined(Joined { cluster: present.cluster_id, node: id, nodes: present.nodes })
+        let old_address = data.node(id).map(|node| node.tcp_address.clone()).unwrap_or_default();
+        self.address_changes.borrow_mut().insert(id, (old_address, address));
+        let current = self.meta_with_current_addresses();
+        self.nodes.update_membership(self.nodes.local_id(), &current);
+        JoinResponse::Joined(JoinResult { cluster: current.cluster_id, node: id, nodes: current.nodes })
     }
 
     /// Adopts the node addresses from another member's join response.
-    pub fn heard(&self, joined: &Joined) {
-        let data = self.meta.current();
-        for node in joined.nodes.iter().filter(|node| node.id != self.nodes.this()) {
-            let before = data.node(node.id).map(|known| &known.tcp_address);
-            if let Some(before) = before.filter(|before| **before != node.tcp_address) {
-                self.moved.borrow_mut().insert(node.id, (before.clone(), node.tcp_address.clone()));
+    pub fn update_addresses(&self, joined: &JoinResult) {
+        let meta = self.meta.current();
+        for node in joined.nodes.iter().filter(|node| node.id != self.nodes.local_id()) {
+            let old_address = meta.node(node.id).map(|known| &known.tcp_address);
+            if let Some(old_address) = old_address.filter(|old_address| **old_address != node.tcp_address) {
+                self.address_changes
+                    .borrow_mut()
+                    .insert(node.id, (old_address.clone(), node.tcp_address.clone()));
             }
         }
-        self.nodes.follow(self.nodes.this(), &self.present());
+        self.nodes.update_membership(self.nodes.local_id(), &self.meta_with_current_addresses());
     }
 
     /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
-    pub fn present(&self) -> Data {
-        let mut data = Data::clone(&self.meta.current());
-        for node in &mut data.nodes {
-            if node.id == self.nodes.this() {
+    pub fn meta_with_current_addresses(&self) -> ClusterMeta {
+        let mut meta = ClusterMeta::clone(&self.meta.current());
+        for node in &mut meta.nodes {
+            if node.id == self.nodes.local_id() {
                 node.tcp_address.clone_from(&self.address);
-            } else if let Some((before, now)) = self.moved.borrow().get(&node.id)
-                && node.tcp_address == *before
+            } else if let Some((old_address, new_address)) = self.address_changes.borrow().get(&node.id)
+                && node.tcp_address == *old_address
             {
-                node.tcp_address.clone_from(now);
+                node.tcp_address.clone_from(new_address);
             }
         }
-        data
+        meta
     }
 }

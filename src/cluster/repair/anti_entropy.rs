@@ -10,175 +10,187 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::model::binary::whole;
+use tidemark_engine::model::binary::decode_exact;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
-use tidemark_engine::store::Content;
-use tidemark_meta::{Command, Data};
+use tidemark_engine::store::ShardDigest;
+use tidemark_meta::{ClusterMeta, Command};
 
-use super::shard_copy::{OtherOwner, Wanted, ask, place};
+use super::shard_copy::{ShardFilesOp, SourceReplica, call_owner, local_core};
 use crate::cluster::{NodeState, Nodes};
-use crate::cores::{ContentNow, Cores, FileRequest};
+use crate::cores::{Cores, DigestStatus, FileRequest};
 
 /// Interval between digest requests.
-const LOOKS: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time until a shard is checked again after a completed comparison, and after a postponed one.
-const AGAIN_NS: u64 = 7 * 86_400 * 1_000_000_000;
-const OPEN_AGAIN_NS: u64 = 3_600 * 1_000_000_000;
+const RECHECK_INTERVAL_NS: u64 = 7 * 86_400 * 1_000_000_000;
+const RETRY_INTERVAL_NS: u64 = 3_600 * 1_000_000_000;
 
 /// The state of the comparison in progress.
 struct Comparison {
     shard: ShardRef,
     epoch: u64,
     owners: Vec<NodeId>,
-    found: BTreeMap<NodeId, Content>,
+    digests: BTreeMap<NodeId, ShardDigest>,
     /// The digests of the previous round, if they differed.
-    differed: Option<BTreeMap<NodeId, Content>>,
+    previous_mismatch: Option<BTreeMap<NodeId, ShardDigest>>,
 }
 
 /// Runs anti-entropy on core 0 of every node until shutdown.
 pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     let runtime = cores.runtime().clone();
     // The earliest time at which each shard is checked again.
-    let mut next_ns: BTreeMap<ShardId, u64> = BTreeMap::new();
-    let mut at_hand: Option<Comparison> = None;
+    let mut next_check_ns: BTreeMap<ShardId, u64> = BTreeMap::new();
+    let mut current: Option<Comparison> = None;
     loop {
-        runtime.sleep(LOOKS).await;
-        let (data, now_ns) = (cores.view().current(), runtime.monotonic_ns());
-        if data.nodes.len() < 2 {
+        runtime.sleep(POLL_INTERVAL).await;
+        let (meta, now_ns) = (cores.view().current(), runtime.monotonic_ns());
+        if meta.nodes.len() < 2 {
             continue;
         }
-        next_ns.retain(|_, next_ns| *next_ns > now_ns);
-        let this = NodeId(cores.node());
-        let is_there = |node: NodeId| node == this || nodes.state(node) != NodeState::Silent;
-        at_hand = at_hand
-            .filter(|one| one.is_valid(&data) && one.owners.iter().all(|owner| is_there(*owner)))
+        next_check_ns.retain(|_, next_check_ns| *next_check_ns > now_ns);
+        let local_node = NodeId(cores.node());
+        let is_reachable = |node: NodeId| node == local_node || nodes.state(node) != NodeState::Unreachable;
+        current = current
+            .filter(|comparison| {
+                comparison.is_valid(&meta) && comparison.owners.iter().all(|owner| is_reachable(*owner))
+            })
             .or_else(|| {
-                next(&data, this, runtime.wall_ns(), is_there, |shard| !next_ns.contains_key(&shard))
+                next_comparison(&meta, local_node, runtime.wall_ns(), is_reachable, |shard| {
+                    !next_check_ns.contains_key(&shard)
+                })
             });
-        let Some(comparison) = &mut at_hand else { continue };
-        let again_ns = match comparison.go_on(&cores, &*nodes).await {
-            Looked::NotAll => continue,
-            Looked::Open => OPEN_AGAIN_NS,
-            Looked::All => AGAIN_NS,
+        let Some(comparison) = &mut current else { continue };
+        let delay_ns = match comparison.step(&cores, &*nodes).await {
+            ComparisonStatus::InProgress => continue,
+            ComparisonStatus::Postponed => RETRY_INTERVAL_NS,
+            ComparisonStatus::Done => RECHECK_INTERVAL_NS,
         };
-        next_ns.insert(comparison.shard.shard, now_ns + again_ns);
-        at_hand = None;
+        next_check_ns.insert(comparison.shard.shard, now_ns + delay_ns);
+        current = None;
     }
 }
 
 /// Picks a historical shard that is due for a check, is not being moved, has this node as its first owner,
 /// and has only reachable replicas.
-fn next(
-    data: &Data,
-    this: NodeId,
+fn next_comparison(
+    meta: &ClusterMeta,
+    local_node: NodeId,
     now: i64,
-    is_there: impl Fn(NodeId) -> bool,
+    is_reachable: impl Fn(NodeId) -> bool,
     is_due: impl Fn(ShardId) -> bool,
 ) -> Option<Comparison> {
-    let complete = data.live_shards().filter(|(group, _)| group.is_complete(now));
-    let (group, shard) = complete
-        .filter(|(_, shard)| shard.owners.len() > 1 && shard.owners[0].node == this && !shard.moves())
-        .find(|(_, shard)| is_due(shard.id) && shard.serving().all(&is_there))?;
+    let historical = meta.live_shards().filter(|(group, _)| group.is_historical(now));
+    let (group, shard) = historical
+        .filter(|(_, shard)| {
+            shard.owners.len() > 1 && shard.owners[0].node == local_node && !shard.is_moving()
+        })
+        .find(|(_, shard)| is_due(shard.id) && shard.serving().all(&is_reachable))?;
     Some(Comparison {
         shard: ShardRef { shard: shard.id, group: group.id },
         epoch: shard.epoch,
         owners: shard.serving().collect(),
-        found: BTreeMap::new(),
-        differed: None,
+        digests: BTreeMap::new(),
+        previous_mismatch: None,
     })
 }
 
-enum Looked {
-    NotAll,
+enum ComparisonStatus {
+    InProgress,
     /// A replica is still compacting or is unavailable, or the repair failed.
-    Open,
-    All,
+    Postponed,
+    Done,
 }
 
 impl Comparison {
-    fn is_valid(&self, data: &Data) -> bool {
-        let shard = data.live_group(self.shard.group).and_then(|group| group.shard(self.shard.shard));
+    fn is_valid(&self, meta: &ClusterMeta) -> bool {
+        let shard = meta.live_group(self.shard.group).and_then(|group| group.shard(self.shard.shard));
         shard.is_some_and(|shard| shard.epoch == self.epoch)
     }
 
     /// Requests the missing digests. Once all have arrived, compares them and repairs a confirmed mismatch.
-    async fn go_on(&mut self, cores: &Cores, nodes: &dyn Nodes) -> Looked {
+    async fn step(&mut self, cores: &Cores, nodes: &dyn Nodes) -> ComparisonStatus {
         for owner in
-            self.owners.iter().filter(|owner| !self.found.contains_key(owner)).copied().collect::<Vec<_>>()
+            self.owners.iter().filter(|owner| !self.digests.contains_key(owner)).copied().collect::<Vec<_>>()
         {
-            match content_of(cores, nodes, self.shard, owner).await {
-                Some(ContentNow::Read(content)) => drop(self.found.insert(owner, content)),
-                Some(ContentNow::Unread) => {}
-                Some(ContentNow::Open) | None => return Looked::Open,
+            match fetch_digest(cores, nodes, self.shard, owner).await {
+                Some(DigestStatus::Ready(digest)) => drop(self.digests.insert(owner, digest)),
+                Some(DigestStatus::Pending) => {}
+                Some(DigestStatus::Uncompacted) | None => return ComparisonStatus::Postponed,
             }
         }
-        if self.found.len() < self.owners.len() {
-            return Looked::NotAll;
+        if self.digests.len() < self.owners.len() {
+            return ComparisonStatus::InProgress;
         }
-        let found = std::mem::take(&mut self.found);
-        let own = found.get(&NodeId(cores.node()));
-        if found.values().all(|content| Some(content) == own) {
-            return Looked::All;
+        let digests = std::mem::take(&mut self.digests);
+        let local = digests.get(&NodeId(cores.node()));
+        if digests.values().all(|digest| Some(digest) == local) {
+            return ComparisonStatus::Done;
         }
         // A late write may have reached one replica before its digest was computed and another one after.
         // Require the same mismatch twice.
-        if self.differed.as_ref() != Some(&found) {
-            self.differed = Some(found);
-            return Looked::NotAll;
+        if self.previous_mismatch.as_ref() != Some(&digests) {
+            self.previous_mismatch = Some(digests);
+            return ComparisonStatus::InProgress;
         }
-        for (owner, content) in found.iter().filter(|(_, content)| Some(*content) != own) {
-            let (shard, values) = (self.shard.shard.0, content.values);
-            let own = own.map_or(0, |own| own.values);
+        for (owner, digest) in digests.iter().filter(|(_, digest)| Some(*digest) != local) {
+            let (shard, values) = (self.shard.shard.0, digest.values);
+            let local = local.map_or(0, |local| local.values);
             tracing::error!(
                 shard,
                 node = %owner,
                 values,
-                local_values = own,
+                local_values = local,
                 "replicas of a shard differ; repairing them"
             );
-            if let Err(reason) = self.put_together(cores, nodes, *owner).await {
+            if let Err(reason) = self.repair(cores, nodes, *owner).await {
                 tracing::warn!(
                     shard,
                     node = %owner,
                     reason,
                     "failed to repair a divergent replica; will retry"
                 );
-                return Looked::Open;
+                return ComparisonStatus::Postponed;
             }
         }
-        Looked::All
+        ComparisonStatus::Done
     }
 
     /// Merges `node`'s replica into the local one without overwriting existing points, then makes `node` drop
     /// its replica and copy the result.
-    async fn put_together(&self, cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Result<(), String> {
+    async fn repair(&self, cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Result<(), String> {
         let ShardRef { shard, group } = self.shard;
-        let core = place(cores, shard, group).ok_or("the shard no longer exists on this node")?;
-        let from = OtherOwner { cores, nodes, node, shard: self.shard, core };
-        let manifest = from.ask(Wanted::All).await?;
-        let listed =
-            Manifest::from_bytes(&manifest).map_err(|(_, what)| format!("malformed manifest: {what}"))?;
-        if !listed.tombstones.is_empty() {
+        let core = local_core(cores, shard, group).ok_or("the shard no longer exists on this node")?;
+        let source = SourceReplica { cores, nodes, node, shard: self.shard, core };
+        let manifest = source.call(ShardFilesOp::ListFiles).await?;
+        let decoded =
+            Manifest::from_bytes(&manifest).map_err(|(_, reason)| format!("malformed manifest: {reason}"))?;
+        if !decoded.tombstones.is_empty() {
             return Err("a delete arrived during the repair".to_owned());
         }
-        from.fetch_files(&manifest).await?;
-        for file in &listed.files {
-            let taken = cores.file(core, FileRequest::Take { shard: self.shard, name: file.id }).await;
-            taken.map_err(|error| error.to_string())?;
+        source.fetch_files(&manifest).await?;
+        for file in &decoded.files {
+            let imported = cores.file(core, FileRequest::Install { shard: self.shard, name: file.id }).await;
+            imported.map_err(|error| error.to_string())?;
         }
-        let given_up = cores.propose(Command::GiveUpCopy { group, shard, node }).await;
-        given_up.map(drop).map_err(|error| error.to_string())
+        let dropped = cores.propose(Command::DropReplica { group, shard, node }).await;
+        dropped.map(drop).map_err(|error| error.to_string())
     }
 }
 
 /// Requests the digest of `owner`'s replica. Returns `None` if the request fails.
-async fn content_of(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, owner: NodeId) -> Option<ContentNow> {
-    let bytes = match owner == nodes.this() {
-        true => {
-            cores.file(place(cores, shard.shard, shard.group)?, FileRequest::Content { shard }).await.ok()?
-        }
-        false => ask(nodes, owner, shard, Wanted::Content).await.ok()?,
+async fn fetch_digest(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    owner: NodeId,
+) -> Option<DigestStatus> {
+    let bytes = match owner == nodes.local_id() {
+        true => cores
+            .file(local_core(cores, shard.shard, shard.group)?, FileRequest::Digest { shard })
+            .await
+            .ok()?,
+        false => call_owner(nodes, owner, shard, ShardFilesOp::Digest).await.ok()?,
     };
-    whole(&bytes).ok()
+    decode_exact(&bytes).ok()
 }

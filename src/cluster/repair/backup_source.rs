@@ -16,52 +16,52 @@ use std::time::Duration;
 use tidemark_engine::Error;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{Coded, Malformed, bytes_of, take_byte, whole};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_exact, encode, take_byte};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_engine::task::join::together;
-use tidemark_meta::Moment;
+use tidemark_engine::task::join::join_all;
+use tidemark_meta::BackupPoint;
 
-use super::shard_copy::{self, Answered, Wanted, answered, outcome, place};
-use crate::cluster::replication::watermark::Word;
-use crate::cluster::{Call, NodeState, Nodes};
+use super::shard_copy::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
+use crate::cluster::replication::watermark::ReplicationStatus;
+use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, FileRequest};
 
-pub use super::shard_copy::Failure;
+pub use super::shard_copy::ReplicaError;
 
 /// A node that does not return its status within this time counts as unreachable.
-const CLOCK_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum wait for replication to reach the backup point. Nodes exchange their status every second.
-const SETTLING_MAX: Duration = Duration::from_secs(30);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between checks of the replication progress.
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Long, because the owner verifies the entire file before it imports it.
-const TAKING_MAX: Duration = Duration::from_secs(120);
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One step of an import into a replica. `name` is the sender's ID for the file.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Brought {
+pub enum ImportRequest {
     Fields(Vec<FieldDefinition>),
-    Part { name: u64, offset: u64, bytes: Vec<u8> },
-    Whole { name: u64 },
+    Chunk { name: u64, offset: u64, bytes: Vec<u8> },
+    Finish { name: u64 },
 }
 
-impl Coded for Brought {
+impl BinaryCodec for ImportRequest {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Fields(asked) => {
+            Self::Fields(fields) => {
                 out.push(0);
-                asked.put(out);
+                fields.put(out);
             }
-            Self::Part { name, offset, bytes } => {
+            Self::Chunk { name, offset, bytes } => {
                 out.push(1);
                 name.put(out);
                 offset.put(out);
                 bytes.put(out);
             }
-            Self::Whole { name } => {
+            Self::Finish { name } => {
                 out.push(2);
                 name.put(out);
             }
@@ -70,49 +70,50 @@ impl Coded for Brought {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            0 => Self::Fields(Coded::take(bytes)?),
-            1 => Self::Part {
-                name: Coded::take(bytes)?,
-                offset: Coded::take(bytes)?,
-                bytes: Coded::take(bytes)?,
+            0 => Self::Fields(BinaryCodec::take(bytes)?),
+            1 => Self::Chunk {
+                name: BinaryCodec::take(bytes)?,
+                offset: BinaryCodec::take(bytes)?,
+                bytes: BinaryCodec::take(bytes)?,
             },
-            2 => Self::Whole { name: Coded::take(bytes)? },
+            2 => Self::Finish { name: BinaryCodec::take(bytes)? },
             _ => return Err(Malformed("unknown import request")),
         })
     }
 }
 
 /// Waits until all writes acknowledged before this call are on all their reachable replicas.
-pub async fn moment(cores: &Cores, nodes: Option<&dyn Nodes>) -> Moment {
-    let data = cores.view().current();
-    let Some(nodes) = nodes.filter(|_| data.nodes.len() > 1) else { return Moment::default() };
-    let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.this());
-    let asked = others.map(|node| {
-        let answer = nodes.call(node, Call::Debts, Vec::new(), CLOCK_MAX);
-        async move { (node, answer.await) }
+pub async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoint {
+    let meta = cores.view().current();
+    let Some(nodes) = nodes.filter(|_| meta.nodes.len() > 1) else { return BackupPoint::default() };
+    let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
+    let requests = others.map(|node| {
+        let response = nodes.call(node, RpcMethod::ReplicationStatus, Vec::new(), STATUS_TIMEOUT);
+        async move { (node, response.await) }
     });
-    let mut silent = Vec::new();
-    for (node, answer) in together(asked.collect()).await {
-        match answer.ok().and_then(|bytes| whole::<Option<Word>>(&bytes).ok()).flatten() {
-            Some(word) => cores.see_clock(word.clock),
-            None => silent.push(node),
+    let mut unreachable = Vec::new();
+    for (node, response) in join_all(requests.collect()).await {
+        match response.ok().and_then(|bytes| decode_exact::<Option<ReplicationStatus>>(&bytes).ok()).flatten()
+        {
+            Some(status) => cores.observe_timestamp(status.clock),
+            None => unreachable.push(node),
         }
     }
     let (clock, runtime) = (cores.version().0, cores.runtime());
-    let until_ns = runtime.monotonic_ns() + SETTLING_MAX.as_nanos() as u64;
-    while runtime.monotonic_ns() < until_ns {
-        let lag = cores.lag();
-        if lag.mark > clock {
-            return Moment { clock, silent };
+    let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
+    while runtime.monotonic_ns() < deadline_ns {
+        let progress = cores.cluster_progress();
+        if progress.watermark > clock {
+            return BackupPoint { clock, unreachable };
         }
         // The watermark cannot advance while a node is down. In that case it is enough that no other node
         // lags.
-        if !silent.is_empty() && lag.behind.iter().all(|node| silent.contains(node)) {
+        if !unreachable.is_empty() && progress.behind.iter().all(|node| unreachable.contains(node)) {
             break;
         }
-        runtime.sleep(AGAIN).await;
+        runtime.sleep(POLL_INTERVAL).await;
     }
-    Moment { clock: 0, silent }
+    BackupPoint { clock: 0, unreachable }
 }
 
 /// Makes a replica that has all writes below `clock` flush the shard to files. Returns that node and the
@@ -122,51 +123,58 @@ pub async fn list(
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,
     clock: u64,
-) -> Result<(NodeId, Vec<u8>), Failure> {
-    let (runtime, this) = (cores.runtime(), NodeId(cores.node()));
-    let until_ns = runtime.monotonic_ns() + SETTLING_MAX.as_nanos() as u64;
-    let mut why = Failure::Away(String::new());
+) -> Result<(NodeId, Vec<u8>), ReplicaError> {
+    let (runtime, local_node) = (cores.runtime(), NodeId(cores.node()));
+    let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
+    let mut last_error = ReplicaError::Unavailable(String::new());
     loop {
-        let data = cores.view().current();
-        let info = data.live_group(shard.group).and_then(|group| group.shard(shard.shard));
-        let info = info.ok_or(Failure::Refused(this, Error::Closed))?;
-        let lag = cores.lag();
-        let is_there = |node: &NodeId| {
-            *node == this || nodes.is_some_and(|nodes| nodes.state(*node) != NodeState::Silent)
+        let meta = cores.view().current();
+        let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+        let info = info.ok_or(ReplicaError::Rejected(local_node, Error::Closed))?;
+        let progress = cores.cluster_progress();
+        let is_reachable = |node: &NodeId| {
+            *node == local_node || nodes.is_some_and(|nodes| nodes.state(*node) != NodeState::Unreachable)
         };
-        let mut owners: Vec<NodeId> = info.serving().filter(is_there).collect();
+        let mut owners: Vec<NodeId> = info.serving().filter(is_reachable).collect();
         if owners.is_empty() {
-            return Err(Failure::Away(format!("no owner of shard {} is reachable", shard.shard)));
+            return Err(ReplicaError::Unavailable(format!("no owner of shard {} is reachable", shard.shard)));
         }
         // Always prefer the same owner for a given shard, so that the next backup can be incremental.
         let first = shard.shard.0 as usize % owners.len();
         owners.rotate_left(first);
-        owners.sort_by_key(|node| lag.lack_of(*node));
+        owners.sort_by_key(|node| progress.staleness_of(*node));
         for owner in owners {
-            let listed = match (place(cores, shard.shard, shard.group).filter(|_| owner == this), nodes) {
-                (Some(core), _) => {
-                    let listed = cores.file(core, FileRequest::List { shard }).await;
-                    listed.map_err(|error| Failure::Refused(this, error))
-                }
-                (None, Some(nodes)) => shard_copy::ask(nodes, owner, shard, Wanted::All).await,
-                (None, None) => Err(Failure::Refused(this, Error::Closed)),
-            };
+            let listed =
+                match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
+                    (Some(core), _) => {
+                        let listed = cores.file(core, FileRequest::List { shard }).await;
+                        listed.map_err(|error| ReplicaError::Rejected(local_node, error))
+                    }
+                    (None, Some(nodes)) => {
+                        shard_copy::call_owner(nodes, owner, shard, ShardFilesOp::ListFiles).await
+                    }
+                    (None, None) => Err(ReplicaError::Rejected(local_node, Error::Closed)),
+                };
             match listed {
-                Ok(manifest) if clock == 0 || settled(&manifest) >= clock => return Ok((owner, manifest)),
-                Ok(_) => why = Failure::Away(format!("node {owner} has not caught up yet")),
-                Err(error) => why = error,
+                Ok(manifest) if clock == 0 || manifest_watermark(&manifest) >= clock => {
+                    return Ok((owner, manifest));
+                }
+                Ok(_) => {
+                    last_error = ReplicaError::Unavailable(format!("node {owner} has not caught up yet"))
+                }
+                Err(error) => last_error = error,
             }
         }
-        if runtime.monotonic_ns() >= until_ns {
-            return Err(why);
+        if runtime.monotonic_ns() >= deadline_ns {
+            return Err(last_error);
         }
-        runtime.sleep(AGAIN).await;
+        runtime.sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the HLC timestamp below which the manifest's replica has all writes.
-fn settled(manifest: &[u8]) -> u64 {
-    Manifest::from_bytes(manifest).map_or(0, |manifest| manifest.settled.0)
+fn manifest_watermark(manifest: &[u8]) -> u64 {
+    Manifest::from_bytes(manifest).map_or(0, |manifest| manifest.watermark.0)
 }
 
 /// Reads a byte range of a file that `owner` returned from [`list`].
@@ -176,46 +184,51 @@ pub async fn read(
     owner: NodeId,
     shard: ShardRef,
     (file, offset, length): (u64, u64, u64),
-) -> Result<Vec<u8>, Failure> {
-    if let Some(nodes) = nodes.filter(|nodes| owner != nodes.this()) {
-        return shard_copy::ask(nodes, owner, shard, Wanted::Piece(file, offset, length)).await;
+) -> Result<Vec<u8>, ReplicaError> {
+    if let Some(nodes) = nodes.filter(|nodes| owner != nodes.local_id()) {
+        return shard_copy::call_owner(nodes, owner, shard, ShardFilesOp::ReadChunk(file, offset, length))
+            .await;
     }
-    let read = match place(cores, shard.shard, shard.group) {
+    let read = match local_core(cores, shard.shard, shard.group) {
         Some(core) => cores.file(core, FileRequest::Read { shard, file, offset, length }).await,
         None => Err(Error::Closed),
     };
-    read.map_err(|error| Failure::Refused(owner, error))
+    read.map_err(|error| ReplicaError::Rejected(owner, error))
 }
 
 /// Sends an import request to `owner`. For `Fields`, returns the field types that are in effect.
-pub async fn bring(
+pub async fn import(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     owner: NodeId,
     shard: ShardRef,
-    brought: Brought,
-) -> Result<Vec<u8>, Failure> {
-    match nodes.filter(|nodes| owner != nodes.this()) {
-        None => take(cores, shard, brought).await.map_err(|error| Failure::Refused(owner, error)),
+    import_request: ImportRequest,
+) -> Result<Vec<u8>, ReplicaError> {
+    match nodes.filter(|nodes| owner != nodes.local_id()) {
+        None => import_locally(cores, shard, import_request)
+            .await
+            .map_err(|error| ReplicaError::Rejected(owner, error)),
         Some(nodes) => {
-            let body = bytes_of(&(shard.shard, shard.group, brought));
-            outcome(owner, nodes.call(owner, Call::Bring, body, TAKING_MAX).await)
+            let body = encode(&(shard.shard, shard.group, import_request));
+            decode_response(owner, nodes.call(owner, RpcMethod::ImportFiles, body, IMPORT_TIMEOUT).await)
         }
     }
 }
 
 /// Handles [`RpcMethod::ImportFiles`]. Returns `None` if the request cannot be decoded.
 pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (shard, group, brought): (ShardId, ShardGroupId, Brought) = whole(body).ok()?;
-    Some(answered(take(cores, ShardRef { shard, group }, brought).await))
+    let (shard, group, import_request): (ShardId, ShardGroupId, ImportRequest) = decode_exact(body).ok()?;
+    Some(encode_response(import_locally(cores, ShardRef { shard, group }, import_request).await))
 }
 
-async fn take(cores: &Cores, shard: ShardRef, brought: Brought) -> Answered {
-    let request = match brought {
-        Brought::Fields(asked) => return Ok(bytes_of(&cores.register_fields(shard.group, asked).await?)),
-        Brought::Part { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
-        Brought::Whole { name } => FileRequest::Take { shard, name },
+async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRequest) -> FileResult {
+    let request = match import_request {
+        ImportRequest::Fields(fields) => {
+            return Ok(encode(&cores.register_fields(shard.group, fields).await?));
+        }
+        ImportRequest::Chunk { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
+        ImportRequest::Finish { name } => FileRequest::Install { shard, name },
     };
-    let core = place(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
+    let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
     cores.file(core, request).await
 }

@@ -4,7 +4,7 @@
 //!    serves no queries. When no shard is under-replicated, the leader rebalances shards ([`rebalance`]).
 //! 2. The new owner waits until all nodes know about it and all earlier writes have finished.
 //! 3. It makes another owner flush the shard to files, and fetches them in chunks.
-//! 4. It atomically installs the files as older than its own data for the shard ([`Store::take_copy`]).
+//! 4. It atomically installs the files as older than its own data for the shard ([`Store::import_replica`]).
 //! 5. Writes that the source may have been missing are recorded as a gap and fetched from all owners
 //!    ([`gaps`](crate::cluster::handoff::gaps)).
 //! 6. The metadata marks the new owner as serving. An owner that it replaces deletes its replica once no
@@ -26,7 +26,7 @@
 //!                                                       or 2 with the value count and the checksum
 //! ```
 //!
-//! [`Store::take_copy`]: tidemark_engine::store::Store::take_copy
+//! [`Store::import_replica`]: tidemark_engine::store::Store::take_copy
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -34,165 +34,174 @@ use std::time::Duration;
 
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
-use tidemark_engine::model::binary::{Coded, Malformed, bytes_of, take_byte, whole};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_exact, encode, take_byte};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::apply::owners::wants_owners;
+use tidemark_meta::apply::owners::needs_owners;
 use tidemark_meta::apply::rebalance;
-use tidemark_meta::{Command, Data, Leader, MetaStore, OwnerState};
+use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OwnerState};
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::cluster::handoff::gaps::{Gap, OPEN};
-use crate::cluster::replication::remote_write::Lack;
-use crate::cluster::{Call, CallError, NodeState, Nodes};
+use crate::cluster::handoff::gaps::{Gap, OPEN_ENDED};
+use crate::cluster::replication::remote_write::GapRecorder;
+use crate::cluster::{NodeState, Nodes, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores, FileRequest};
 
 /// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
-const PIECE_BYTES: u64 = 1 << 20;
-const PAUSE: Duration = Duration::from_millis(5);
+const CHUNK_BYTES: u64 = 1 << 20;
+const CHUNK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Delay before a failed chunk request is retried.
-const PIECE_AGAIN: Duration = Duration::from_millis(500);
+const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Bounds on how long a chunk is retried. The minimum applies only while the source is reachable. The maximum
 /// must not exceed the time for which the source retains the files.
-const PATIENCE_MIN_NS: u64 = 10_000_000_000;
-const PATIENCE_MAX_NS: u64 = 240_000_000_000;
+const RETRY_WINDOW_MIN_NS: u64 = 10_000_000_000;
+const RETRY_WINDOW_MAX_NS: u64 = 240_000_000_000;
 
 /// Long, because the source may have to flush a large cache first.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After this time, writes that began before all nodes knew about a new owner have finished.
-const WRITES_END: Duration = Duration::from_secs(10);
+const WRITE_DRAIN_TIME: Duration = Duration::from_secs(10);
 
 /// After this time, queries that began before all nodes knew that an owner is leaving have finished or can
 /// fail over to another replica.
-const QUESTIONS_END: Duration = Duration::from_secs(60);
+const QUERY_DRAIN_TIME: Duration = Duration::from_secs(60);
 
 /// Backoff after a failed copy. It doubles with each failure.
-const AGAIN: Duration = Duration::from_secs(2);
-const AGAIN_MAX: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Interval between the leader's placement checks. One check handles many shards.
-const LOOKS: Duration = Duration::from_secs(5);
+const PLACEMENT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The request of [`RpcMethod::ShardFiles`].
-type Asked = (ShardId, ShardGroupId, Wanted);
+type ShardFilesRequest = (ShardId, ShardGroupId, ShardFilesOp);
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Wanted {
-    All,
+pub(crate) enum ShardFilesOp {
+    ListFiles,
     /// Reads a chunk, given the file ID, offset and length.
-    Piece(u64, u64, u64),
+    ReadChunk(u64, u64, u64),
     /// Exports the writes in an inclusive range of HLC timestamps. The second value is unique per request.
-    Newer((u64, u64), u64),
-    Content,
+    ExportRange((u64, u64), u64),
+    Digest,
 }
 
-impl Coded for Wanted {
+impl BinaryCodec for ShardFilesOp {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::All => out.push(0),
-            Self::Piece(file, offset, length) => {
+            Self::ListFiles => out.push(0),
+            Self::ReadChunk(file, offset, length) => {
                 out.push(1);
                 (*file, *offset, *length).put(out);
             }
-            Self::Newer(span, token) => {
+            Self::ExportRange(span, token) => {
                 out.push(2);
                 (*span, *token).put(out);
             }
-            Self::Content => out.push(3),
+            Self::Digest => out.push(3),
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            0 => Self::All,
-            1 => Self::Piece(Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?),
-            2 => Self::Newer(Coded::take(bytes)?, Coded::take(bytes)?),
-            3 => Self::Content,
+            0 => Self::ListFiles,
+            1 => Self::ReadChunk(
+                BinaryCodec::take(bytes)?,
+                BinaryCodec::take(bytes)?,
+                BinaryCodec::take(bytes)?,
+            ),
+            2 => Self::ExportRange(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
+            3 => Self::Digest,
             _ => return Err(Malformed("unknown shard file operation")),
         })
     }
 }
-pub(crate) type Answered = Result<Vec<u8>, tidemark_engine::Error>;
+pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;
 
 /// An error from a file operation on a replica.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Failure {
+pub enum ReplicaError {
     /// The replica was unavailable. The caller may retry or use another replica.
-    Away(String),
-    Refused(NodeId, tidemark_engine::Error),
+    Unavailable(String),
+    Rejected(NodeId, tidemark_engine::Error),
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for ReplicaError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Away(why) => f.write_str(why),
-            Self::Refused(node, error) => write!(f, "node {node}: {error}"),
+            Self::Unavailable(reason) => f.write_str(reason),
+            Self::Rejected(node, error) => write!(f, "node {node}: {error}"),
         }
     }
 }
 
 /// Sends a [`RpcMethod::ShardFiles`] request to `owner`.
-pub(crate) async fn ask(
+pub(crate) async fn call_owner(
     nodes: &dyn Nodes,
     owner: NodeId,
     shard: ShardRef,
-    wanted: Wanted,
-) -> Result<Vec<u8>, Failure> {
-    let asked: Asked = (shard.shard, shard.group, wanted);
-    let answer = nodes.call(owner, Call::Files, bytes_of(&asked), ANSWER_MAX).await;
-    outcome(owner, answer)
+    op: ShardFilesOp,
+) -> Result<Vec<u8>, ReplicaError> {
+    let request: ShardFilesRequest = (shard.shard, shard.group, op);
+    let response = nodes.call(owner, RpcMethod::ShardFiles, encode(&request), RPC_TIMEOUT).await;
+    decode_response(owner, response)
 }
 
 /// Decodes a response produced by [`encode_response`].
-pub(crate) fn outcome(node: NodeId, answer: Result<Vec<u8>, CallError>) -> Result<Vec<u8>, Failure> {
-    let away = |why: String| Failure::Away(format!("node {node}: {why}"));
-    let answer = answer.map_err(|error| away(error.to_string()))?;
-    match answer.split_first() {
+pub(crate) fn decode_response(
+    node: NodeId,
+    response: Result<Vec<u8>, RpcError>,
+) -> Result<Vec<u8>, ReplicaError> {
+    let unavailable = |reason: String| ReplicaError::Unavailable(format!("node {node}: {reason}"));
+    let response = response.map_err(|error| unavailable(error.to_string()))?;
+    match response.split_first() {
         Some((0, bytes)) => Ok(bytes.to_vec()),
-        Some((_, error)) => Err(whole(error)
-            .map_or_else(|malformed| away(malformed.0.to_owned()), |error| Failure::Refused(node, error))),
-        None => Err(away("empty response".to_owned())),
+        Some((_, error)) => Err(decode_exact(error).map_or_else(
+            |malformed| unavailable(malformed.0.to_owned()),
+            |error| ReplicaError::Rejected(node, error),
+        )),
+        None => Err(unavailable("empty response".to_owned())),
     }
 }
 
 /// Encodes a result as a tag byte followed by the payload or the error.
-pub(crate) fn answered(answer: Answered) -> Vec<u8> {
-    match answer {
+pub(crate) fn encode_response(response: FileResult) -> Vec<u8> {
+    match response {
         Ok(bytes) => [&[0], &bytes[..]].concat(),
-        Err(error) => [&[1], &bytes_of(&error)[..]].concat(),
+        Err(error) => [&[1], &encode(&error)[..]].concat(),
     }
 }
 
 /// Handles [`RpcMethod::ShardFiles`]. Returns `None` if the request cannot be decoded.
 pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (shard, group, wanted): Asked = whole(body).ok()?;
-    let answer: Answered = match place(cores, shard, group) {
+    let (shard, group, op): ShardFilesRequest = decode_exact(body).ok()?;
+    let response: FileResult = match local_core(cores, shard, group) {
         None => Err(tidemark_engine::Error::Closed),
         Some(core) => {
             let shard = ShardRef { shard, group };
-            match wanted {
-                Wanted::All => cores.file(core, FileRequest::List { shard }).await,
-                Wanted::Content => cores.file(core, FileRequest::Content { shard }).await,
-                Wanted::Piece(file, offset, length) => {
+            match op {
+                ShardFilesOp::ListFiles => cores.file(core, FileRequest::List { shard }).await,
+                ShardFilesOp::Digest => cores.file(core, FileRequest::Digest { shard }).await,
+                ShardFilesOp::ReadChunk(file, offset, length) => {
                     cores.file(core, FileRequest::Read { shard, file, offset, length }).await
                 }
-                Wanted::Newer((since, until), token) => {
+                ShardFilesOp::ExportRange((since, until), token) => {
                     // Read this before the export, because writes that arrive later may not be in the file.
-                    let arrived = bytes_of(&cores.lag().arrived);
+                    let received_until = encode(&cores.cluster_progress().arrived);
                     let span = (since, 0)..(until.saturating_add(1), 0);
                     let request = FileRequest::ListNewer { shard, span, token };
-                    cores.file(core, request).await.map(|manifest| [arrived, manifest].concat())
+                    cores.file(core, request).await.map(|manifest| [received_until, manifest].concat())
                 }
             }
         }
     };
-    Some(answered(answer))
+    Some(encode_response(response))
 }
 
 /// Returns the local core that holds a shard, if any.
-pub(crate) fn place(cores: &Cores, shard: ShardId, group: ShardGroupId) -> Option<usize> {
+pub(crate) fn local_core(cores: &Cores, shard: ShardId, group: ShardGroupId) -> Option<usize> {
     cores.core_of(cores.view().current().live_group(group)?.shard(shard)?)
 }
 
@@ -204,40 +213,44 @@ pub async fn run(
     cores: Cores,
     nodes: Rc<dyn Nodes>,
     meta: MetaStore,
-    silent: impl Fn() -> Vec<NodeId>,
-    lack: Lack,
+    unreachable: impl Fn() -> Vec<NodeId>,
+    record_gaps: GapRecorder,
 ) {
     let runtime = cores.runtime().clone();
-    let (mut looked_ns, mut wait_ns, mut again) = (0, 0, AGAIN);
-    let (mut no_writes, mut no_questions) = (AllKnow::for_long(WRITES_END), AllKnow::for_long(QUESTIONS_END));
+    let (mut last_check_ns, mut retry_at_ns, mut backoff) = (0, 0, INITIAL_BACKOFF);
+    let (mut write_drain, mut query_drain) =
+        (DrainTracker::new(WRITE_DRAIN_TIME), DrainTracker::new(QUERY_DRAIN_TIME));
     let mut has_more = false;
     loop {
         if !has_more {
-            runtime.beat().await;
+            runtime.housekeeping_tick().await;
         }
         has_more = false;
-        let (data, now_ns) = (cores.view().current(), runtime.monotonic_ns());
-        if data.nodes.len() < 2 {
+        let (cluster_meta, now_ns) = (cores.view().current(), runtime.monotonic_ns());
+        if cluster_meta.nodes.len() < 2 {
             continue;
         }
-        let known_index = cores.lag().known_index;
-        let unasked_index = no_questions.long_since(known_index, now_ns);
-        if meta.leader() == Leader::This && now_ns >= looked_ns + LOOKS.as_nanos() as u64 {
-            looked_ns = now_ns;
+        let known_index = cores.cluster_progress().known_index;
+        let drained_index = query_drain.drained_index(known_index, now_ns);
+        if meta.leader() == Leader::Local && now_ns >= last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64 {
+            last_check_ns = now_ns;
             // Do not remove owners while any node lags, because it may need to fetch writes from them.
-            let unasked_index = if cores.lag().behind.is_empty() { unasked_index } else { 0 };
-            if let Some(command) = next_change(&data, silent(), unasked_index, runtime.wall_ns()) {
+            let drained_index = if cores.cluster_progress().behind.is_empty() { drained_index } else { 0 };
+            if let Some(command) = next_change(&cluster_meta, unreachable(), drained_index, runtime.wall_ns())
+            {
                 // If there is no quorum, the next check retries.
                 let _ = cores.propose(command).await;
             }
         }
-        let index = no_writes.long_since(known_index, now_ns);
-        let Some(shard) = joining(&data, NodeId(cores.node()), index).filter(|_| now_ns >= wait_ns) else {
+        let index = write_drain.drained_index(known_index, now_ns);
+        let Some(shard) =
+            next_shard_to_copy(&cluster_meta, NodeId(cores.node()), index).filter(|_| now_ns >= retry_at_ns)
+        else {
             continue;
         };
         let fetching = {
-            let (cores, nodes, lack) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&lack));
-            async move { fetch(&cores, &*nodes, shard, &lack).await }
+            let (cores, nodes, record_gaps) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&record_gaps));
+            async move { fetch(&cores, &*nodes, shard, &record_gaps).await }
         };
         // Only the copy runs as background work, so that polling does not keep the core from idling.
         let Some(fetched) = runtime.run(Priority::Background, fetching).await else { return };
@@ -245,15 +258,15 @@ pub async fn run(
             Ok(bytes) => {
                 tracing::info!(shard = shard.shard.0, bytes, "copied a shard from another replica");
                 let ShardRef { shard, group } = shard;
-                let noted =
-                    cores.propose(Command::NoteCopied { group, shard, node: NodeId(cores.node()) }).await;
-                has_more = noted.is_ok();
-                again = AGAIN;
+                let committed =
+                    cores.propose(Command::FinishCopy { group, shard, node: NodeId(cores.node()) }).await;
+                has_more = committed.is_ok();
+                backoff = INITIAL_BACKOFF;
             }
             Err(reason) => {
                 tracing::warn!(shard = shard.shard.0, reason, "failed to copy a shard; will retry");
-                wait_ns = runtime.monotonic_ns() + again.as_nanos() as u64;
-                again = AGAIN_MAX.min(2 * again);
+                retry_at_ns = runtime.monotonic_ns() + backoff.as_nanos() as u64;
+                backoff = BACKOFF_MAX.min(2 * backoff);
             }
         }
     }
@@ -261,22 +274,27 @@ pub async fn run(
 
 /// Returns the leader's next change to shard ownership, if any. No running query uses metadata older than
 /// `drained_index`.
-fn next_change(data: &Data, silent: Vec<NodeId>, unasked: u64, now: i64) -> Option<Command> {
-    let left = rebalance::leaving(data, unasked);
+fn next_change(
+    meta: &ClusterMeta,
+    unreachable: Vec<NodeId>,
+    drained_index: u64,
+    now: i64,
+) -> Option<Command> {
+    let left = rebalance::removable_owners(meta, drained_index);
     if !left.is_empty() {
-        return Some(Command::NoteLeft { left });
+        return Some(Command::FinishMoves { owners: left });
     }
-    if wants_owners(data, &silent) {
-        return Some(Command::AddOwners { silent });
+    if needs_owners(meta, &unreachable) {
+        return Some(Command::AddOwners { unreachable });
     }
-    let moves = rebalance::wanted(data, &silent, now);
+    let moves = rebalance::plan_moves(meta, &unreachable, now);
     (!moves.is_empty()).then_some(Command::MoveShards { moves })
 }
 
 /// Returns the newest shard that `node` has yet to copy, among those whose owners last changed at or before
 /// metadata index `index`.
-fn joining(data: &Data, node: NodeId, index: u64) -> Option<ShardRef> {
-    let joining = data.shards_of(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
+fn next_shard_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Option<ShardRef> {
+    let joining = meta.shards_of(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
     let newest = joining.filter(|(_, shard, _)| shard.epoch <= index);
     let newest = newest.max_by_key(|(group, shard, _)| (group.start, shard.id));
     newest.map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
@@ -284,57 +302,63 @@ fn joining(data: &Data, node: NodeId, index: u64) -> Option<ShardRef> {
 
 /// Tracks how long all nodes have known each metadata index, to determine when operations that used older
 /// metadata have finished.
-struct AllKnow {
+struct DrainTracker {
     /// The maximum duration of an operation.
-    long_ns: u64,
+    drain_ns: u64,
     /// Each index with the time at which all nodes knew it, ascending. Only the newest drained one is
     /// retained.
     indices: VecDeque<(u64, u64)>,
 }
 
-impl AllKnow {
-    fn for_long(long: Duration) -> Self {
-        Self { long_ns: long.as_nanos() as u64, indices: VecDeque::new() }
+impl DrainTracker {
+    fn new(drain_time: Duration) -> Self {
+        Self { drain_ns: drain_time.as_nanos() as u64, indices: VecDeque::new() }
     }
 
     /// Records that all nodes know `index`, and returns the highest index known for the full drain time,
     /// or 0.
-    fn long_since(&mut self, index: u64, now_ns: u64) -> u64 {
+    fn drained_index(&mut self, index: u64, now_ns: u64) -> u64 {
         if self.indices.back().is_none_or(|(known, _)| *known < index) {
             self.indices.push_back((index, now_ns));
         }
-        let is_long = |since: &(u64, u64)| since.1 + self.long_ns <= now_ns;
-        while self.indices.get(1).is_some_and(is_long) {
+        let is_drained = |entry: &(u64, u64)| entry.1 + self.drain_ns <= now_ns;
+        while self.indices.get(1).is_some_and(is_drained) {
             self.indices.pop_front();
         }
-        self.indices.front().filter(|since| is_long(since)).map_or(0, |(index, _)| *index)
+        self.indices.front().filter(|entry| is_drained(entry)).map_or(0, |(index, _)| *index)
     }
 }
 
 /// Copies a shard from another owner and returns the number of bytes fetched.
-async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -> Result<u64, String> {
+async fn fetch(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    record_gaps: &GapRecorder,
+) -> Result<u64, String> {
     let gone = || "the shard no longer exists on this node".to_owned();
-    let core = place(cores, shard.shard, shard.group).ok_or_else(gone)?;
-    let data = cores.view().current();
-    let info = data.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
-    let lag = cores.lag();
-    let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Silent);
+    let core = local_core(cores, shard.shard, shard.group).ok_or_else(gone)?;
+    let meta = cores.view().current();
+    let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
+    let progress = cores.cluster_progress();
+    let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Unreachable);
     // A delete that predates this node's ownership arrives only through the copy, so the source must have
     // applied it.
-    let open = || data.pending_deletes.iter().filter(|delete| !delete.left.contains(&nodes.this()));
-    let source = source.filter(|node| !open().any(|delete| delete.left.contains(node)));
+    let earlier_deletes =
+        || meta.pending_deletes.iter().filter(|delete| !delete.remaining.contains(&nodes.local_id()));
+    let source = source.filter(|node| !earlier_deletes().any(|delete| delete.remaining.contains(node)));
     let source =
-        source.min_by_key(|node| lag.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
-    let from = OtherOwner { cores, nodes, node: source, shard, core };
-    let manifest = from.ask(Wanted::All).await?;
-    let fetched = from.fetch_files(&manifest).await?;
-    let told = |error: tidemark_engine::Error| error.to_string();
-    let settled = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.settled);
-    cores.file(core, FileRequest::TakeCopy { shard, manifest }).await.map_err(told)?;
+        source.min_by_key(|node| progress.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
+    let replica = SourceReplica { cores, nodes, node: source, shard, core };
+    let manifest = replica.call(ShardFilesOp::ListFiles).await?;
+    let fetched = replica.fetch_files(&manifest).await?;
+    let to_message = |error: tidemark_engine::Error| error.to_string();
+    let watermark = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.watermark);
+    cores.file(core, FileRequest::InstallReplica { shard, manifest }).await.map_err(to_message)?;
     let ShardRef { shard, group } = shard;
-    let until = if lag.common_index < info.epoch { OPEN } else { cores.version().0 };
-    let gap = Gap { shard, group, since: settled.0, until };
-    lack(nodes.this(), vec![gap]).await.map_err(told)?;
+    let until = if progress.common_index < info.epoch { OPEN_ENDED } else { cores.version().0 };
+    let gap = Gap { shard, group, since: watermark.0, until };
+    record_gaps(nodes.local_id(), vec![gap]).await.map_err(to_message)?;
     Ok(fetched)
 }
 
@@ -347,34 +371,35 @@ pub async fn fetch_newer(
     node: NodeId,
     span: (u64, u64),
 ) -> Result<u64, String> {
-    let core = place(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-    let from = OtherOwner { cores, nodes, node, shard, core };
+    let core =
+        local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
+    let replica = SourceReplica { cores, nodes, node, shard, core };
     // Check first, so that the source does not export a file that this node cannot store.
-    cores.ask(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
+    cores.execute(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
     // Skip writes below the local watermark. They were already applied, and rows that overwrote them may no
     // longer have versions.
-    let settled =
-        cores.file(core, FileRequest::Settled { shard }).await.map_err(|error| error.to_string())?;
-    let settled = whole::<u64>(&settled).map_err(|malformed| malformed.0.to_owned())?;
-    let span = (span.0.max(settled), span.1);
+    let watermark =
+        cores.file(core, FileRequest::Watermark { shard }).await.map_err(|error| error.to_string())?;
+    let watermark = decode_exact::<u64>(&watermark).map_err(|malformed| malformed.0.to_owned())?;
+    let span = (span.0.max(watermark), span.1);
     if span.0 > span.1 {
         return Ok(u64::MAX);
     }
-    let answer = from.ask(Wanted::Newer(span, cores.runtime().random())).await?;
-    let mut manifest = answer.as_slice();
-    let arrived = u64::take(&mut manifest).map_err(|malformed| malformed.0.to_owned())?;
-    let bytes = from.fetch_files(manifest).await?;
+    let response = replica.call(ShardFilesOp::ExportRange(span, cores.runtime().random())).await?;
+    let mut manifest = response.as_slice();
+    let received_until = u64::take(&mut manifest).map_err(|malformed| malformed.0.to_owned())?;
+    let bytes = replica.fetch_files(manifest).await?;
     if bytes > 0 {
         let manifest = manifest.to_vec();
-        let taken = cores.file(core, FileRequest::TakeNewer { shard, manifest }).await;
-        taken.map_err(|error| error.to_string())?;
+        let installed = cores.file(core, FileRequest::InstallNewer { shard, manifest }).await;
+        installed.map_err(|error| error.to_string())?;
     }
     tracing::info!(shard = shard.shard.0, %node, bytes, "fetched missing writes from another replica");
-    Ok(arrived)
+    Ok(received_until)
 }
 
 /// A remote replica to fetch from, and the local core that stores the files.
-pub(crate) struct OtherOwner<'a> {
+pub(crate) struct SourceReplica<'a> {
     pub cores: &'a Cores,
     pub nodes: &'a dyn Nodes,
     pub node: NodeId,
@@ -382,33 +407,37 @@ pub(crate) struct OtherOwner<'a> {
     pub core: usize,
 }
 
-impl OtherOwner<'_> {
-    pub async fn ask(&self, wanted: Wanted) -> Result<Vec<u8>, String> {
-        let answer = ask(self.nodes, self.node, self.shard, wanted).await;
-        answer.map_err(|failure| failure.to_string())
+impl SourceReplica<'_> {
+    pub async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
+        let response = call_owner(self.nodes, self.node, self.shard, op).await;
+        response.map_err(|failure| failure.to_string())
     }
 
     /// Fetches all files in a manifest and returns their total size in bytes.
     pub async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
         let (shard, mut fetched) = (self.shard, 0);
-        let listed =
-            Manifest::from_bytes(manifest).map_err(|(_, what)| format!("malformed manifest: {what}"))?;
-        let told = |error: tidemark_engine::Error| error.to_string();
-        let room = self.cores.file(self.core, FileRequest::Room).await.map_err(told)?;
+        let decoded =
+            Manifest::from_bytes(manifest).map_err(|(_, reason)| format!("malformed manifest: {reason}"))?;
+        let to_message = |error: tidemark_engine::Error| error.to_string();
+        let free_space = self.cores.file(self.core, FileRequest::FreeSpace).await.map_err(to_message)?;
         // Use at most half of the free space, to leave the rest for client writes.
-        if whole::<u64>(&room).is_ok_and(|free| free / 2 < listed.files.iter().map(|file| file.bytes).sum()) {
+        if decode_exact::<u64>(&free_space)
+            .is_ok_and(|free| free / 2 < decoded.files.iter().map(|file| file.bytes).sum())
+        {
             return Err("not enough disk space: the copy needs more than half of the free space".to_owned());
         }
         let runtime = self.cores.runtime();
-        let (begun_ns, is_heard) =
-            (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Silent);
-        for file in &listed.files {
+        let (started_ns, is_reachable) =
+            (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
+        for file in &decoded.files {
             let mut offset = 0;
             while offset < file.bytes {
-                let length = PIECE_BYTES.min(file.bytes - offset);
-                let piece =
-                    async || ask(self.nodes, self.node, shard, Wanted::Piece(file.id, offset, length)).await;
-                let mut bytes = next_piece(runtime, begun_ns, is_heard, piece)
+                let length = CHUNK_BYTES.min(file.bytes - offset);
+                let read_chunk = async || {
+                    call_owner(self.nodes, self.node, shard, ShardFilesOp::ReadChunk(file.id, offset, length))
+                        .await
+                };
+                let mut bytes = fetch_chunk(runtime, started_ns, is_reachable, read_chunk)
                     .await
                     .map_err(|failure| failure.to_string())?;
                 if bytes.len() as u64 != length {
@@ -420,9 +449,9 @@ impl OtherOwner<'_> {
                 }
                 bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
                 let request = FileRequest::Put { shard, name: file.id, offset, bytes };
-                self.cores.file(self.core, request).await.map_err(told)?;
+                self.cores.file(self.core, request).await.map_err(to_message)?;
                 offset += length;
-                runtime.sleep(PAUSE).await;
+                runtime.sleep(CHUNK_PAUSE).await;
             }
             fetched += file.bytes;
         }
@@ -432,21 +461,21 @@ impl OtherOwner<'_> {
 
 /// Fetches a chunk, retrying while the source is unavailable. Retries last about as long as the copy has
 /// taken so far, because that is the cost of restarting it.
-async fn next_piece(
+async fn fetch_chunk(
     runtime: &Runtime,
-    begun_ns: u64,
-    is_heard: impl Fn() -> bool,
-    ask: impl AsyncFn() -> Result<Vec<u8>, Failure>,
-) -> Result<Vec<u8>, Failure> {
-    let asked_ns = runtime.monotonic_ns();
-    let is_patient = || {
-        let least_ns = if is_heard() { PATIENCE_MIN_NS } else { 0 };
-        runtime.monotonic_ns() - asked_ns < (asked_ns - begun_ns).clamp(least_ns, PATIENCE_MAX_NS)
+    started_ns: u64,
+    is_reachable: impl Fn() -> bool,
+    read_chunk: impl AsyncFn() -> Result<Vec<u8>, ReplicaError>,
+) -> Result<Vec<u8>, ReplicaError> {
+    let requested_ns = runtime.monotonic_ns();
+    let should_retry = || {
+        let min_ns = if is_reachable() { RETRY_WINDOW_MIN_NS } else { 0 };
+        runtime.monotonic_ns() - requested_ns < (requested_ns - started_ns).clamp(min_ns, RETRY_WINDOW_MAX_NS)
     };
     loop {
-        match ask().await {
-            Err(Failure::Away(_)) if is_patient() => runtime.sleep(PIECE_AGAIN).await,
-            answer => return answer,
+        match read_chunk().await {
+            Err(ReplicaError::Unavailable(_)) if should_retry() => runtime.sleep(CHUNK_RETRY_DELAY).await,
+            response => return response,
         }
     }
 }
@@ -457,33 +486,33 @@ mod tests {
 
     #[cfg(feature = "sim")]
     #[test]
-    fn a_long_copy_waits_through_a_cut_and_a_short_one_is_begun_anew() {
-        let goes_on = |copied_s, cut_s: u64, is_heard| {
+    fn long_copy_survives_partition_and_short_copy_restarts() {
+        let resumes = |copied_s, partition_s: u64, is_reachable| {
             let simulation = tidemark_runtime::sim::Simulation::new(1);
             let runtime = simulation.runtime();
             simulation.block_on(async move {
-                let begun_ns = runtime.monotonic_ns();
+                let started_ns = runtime.monotonic_ns();
                 runtime.sleep(Duration::from_secs(copied_s)).await;
-                let healed_ms = runtime.monotonic_ms() + cut_s * 1_000;
-                let piece = async || {
+                let healed_ms = runtime.monotonic_ms() + partition_s * 1_000;
+                let read_chunk = async || {
                     (runtime.monotonic_ms() >= healed_ms)
                         .then(Vec::new)
-                        .ok_or(Failure::Away("cut".to_owned()))
+                        .ok_or(ReplicaError::Unavailable("cut".to_owned()))
                 };
-                next_piece(&runtime, begun_ns, || is_heard, piece).await.is_ok()
+                fetch_chunk(&runtime, started_ns, || is_reachable, read_chunk).await.is_ok()
             })
         };
-        assert!(goes_on(600, 120, false));
-        assert!(!goes_on(600, 300, false), "the source does not retain the files that long");
-        assert!(!goes_on(1, 5, false), "another replica may be reachable");
-        assert!(goes_on(1, 5, true));
+        assert!(resumes(600, 120, false));
+        assert!(!resumes(600, 300, false), "the source does not retain the files that long");
+        assert!(!resumes(1, 5, false), "another replica may be reachable");
+        assert!(resumes(1, 5, true));
     }
 
     #[test]
-    fn shards_that_get_owners_together_are_waited_for_once() {
+    fn drain_periods_of_successive_indexes_overlap() {
         const SECOND: u64 = 1_000_000_000;
-        let mut all_know = AllKnow::for_long(WRITES_END);
-        let mut at = |second: u64, index| all_know.long_since(index, second * SECOND);
+        let mut tracker = DrainTracker::new(WRITE_DRAIN_TIME);
+        let mut at = |second: u64, index| tracker.drained_index(index, second * SECOND);
         assert_eq!(at(1, 5), 0);
         assert_eq!(at(5, 7), 0);
         assert_eq!(at(11, 7), 5);

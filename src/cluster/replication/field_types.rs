@@ -8,79 +8,79 @@
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{bytes_of, whole};
+use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardGroupId};
-use tidemark_engine::task::join::together;
-use tidemark_meta::Data;
+use tidemark_engine::task::join::join_all;
+use tidemark_meta::ClusterMeta;
 
-use crate::cluster::{Call, NodeState, Nodes};
+use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for fetching a peer's known field types.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Fields = Vec<FieldDefinition>;
 
 /// Assigns types to `fields` and returns the types in effect. The error message is returned to the writing
 /// client.
-pub async fn decide(
+pub async fn assign_types(
     cores: &Cores,
     nodes: &dyn Nodes,
     group: ShardGroupId,
-    mut asked: Fields,
+    mut fields: Fields,
 ) -> Result<Fields, String> {
-    let data = cores.view().current();
-    if data.nodes.len() > 1 {
-        if !cores.lag().has_leader {
+    let meta = cores.view().current();
+    if meta.nodes.len() > 1 {
+        if !cores.cluster_progress().has_leader {
             return Err("the node cannot reach a majority of the cluster".to_owned());
         }
         cores.catch_up().await;
-        let present = cores.view().current();
-        if present.live_group(group).is_none_or(|info| info.registrar != NodeId(cores.node())) {
+        let latest = cores.view().current();
+        if latest.live_group(group).is_none_or(|info| info.type_authority != NodeId(cores.node())) {
             return Err("another node now assigns field types for this shard group".to_owned());
         }
-        if is_being_freed(&present, group, &asked) {
+        if is_being_freed(&latest, group, &fields) {
             return Err("a delete of the measurement is in progress".to_owned());
         }
-        let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.this());
-        let others = others.filter(|node| nodes.state(*node) != NodeState::Silent);
-        let known = others.map(|node| known_to(nodes, node, group, &asked)).collect();
-        for known in together(known).await.into_iter().flatten() {
-            let is_meant = |field: &&mut FieldDefinition| {
+        let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
+        let others = others.filter(|node| nodes.state(*node) != NodeState::Unreachable);
+        let known = others.map(|node| fetch_known_fields(nodes, node, group, &fields)).collect();
+        for known in join_all(known).await.into_iter().flatten() {
+            let is_same_field = |field: &&mut FieldDefinition| {
                 (&field.measurement, &field.field) == (&known.measurement, &known.field)
             };
-            if let Some(field) = asked.iter_mut().find(is_meant) {
+            if let Some(field) = fields.iter_mut().find(is_same_field) {
                 field.field_type = known.field_type;
             }
         }
     }
-    cores.register_fields(group, asked).await.map_err(|error| error.to_string())
+    cores.register_fields(group, fields).await.map_err(|error| error.to_string())
 }
 
 /// Returns true if a running delete frees the field types of one of these measurements. Until it finishes,
 /// only some nodes have dropped the old types, so an assignment could restore them.
-fn is_being_freed(data: &Data, group: ShardGroupId, asked: &Fields) -> bool {
-    let running = data.pending_deletes.iter().filter(|delete| !delete.is_answered);
+fn is_being_freed(meta: &ClusterMeta, group: ShardGroupId, fields: &Fields) -> bool {
+    let running = meta.pending_deletes.iter().filter(|delete| !delete.is_acknowledged);
     running.map(|delete| &delete.target).any(|target| {
-        target.groups(data).any(|(_, info)| info.id == group && target.frees_types_in(info))
+        target.groups(meta).any(|(_, info)| info.id == group && target.frees_types_in(info))
             && target
                 .measurements
                 .iter()
                 .flatten()
-                .any(|name| asked.iter().any(|field| field.measurement == *name))
+                .any(|name| fields.iter().any(|field| field.measurement == *name))
     })
 }
 
-async fn known_to(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, asked: &Fields) -> Fields {
-    let body = bytes_of(&(group, asked.clone()));
-    let answer = nodes.call(node, Call::KnownFields, body, ANSWER_MAX).await;
-    answer.ok().and_then(|bytes| whole(&bytes).ok()).unwrap_or_default()
+async fn fetch_known_fields(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, fields: &Fields) -> Fields {
+    let body = encode(&(group, fields.clone()));
+    let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT).await;
+    response.ok().and_then(|bytes| decode_exact(&bytes).ok()).unwrap_or_default()
 }
 
 /// Handles [`RpcMethod::KnownFields`] by returning the requested fields that this node knows. Returns `None`
 /// if the request cannot be decoded.
-pub async fn known(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (group, asked): (ShardGroupId, Fields) = whole(body).ok()?;
-    let known = cores.known_fields(group, asked).await.unwrap_or_default();
-    Some(bytes_of(&known))
+pub async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+    let (group, fields): (ShardGroupId, Fields) = decode_exact(body).ok()?;
+    let known = cores.known_fields(group, fields).await.unwrap_or_default();
+    Some(encode(&known))
 }

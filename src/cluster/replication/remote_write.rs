@@ -26,10 +26,10 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{self, Coded, Malformed, take_byte};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
-use tidemark_engine::task::join::together;
+use tidemark_engine::task::join::join_all;
 use tidemark_runtime::LocalFuture;
 
 use super::split::Response;
@@ -37,19 +37,19 @@ use super::{field_types, watermark};
 use crate::cluster::handoff::HintQueues;
 use crate::cluster::handoff::gaps::Gap;
 use crate::cluster::repair::{backup_source, shard_copy};
-use crate::cluster::{Call, CallError, Nodes};
+use crate::cluster::{Nodes, RpcError, RpcMethod};
 use crate::cores::Cores;
 
 /// How long a replica waits for its metadata to catch up with the coordinator's.
-const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
+const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval during that wait.
-const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
+const META_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Marks a rejection as permanent. It is a message prefix because older releases cannot decode a new tag.
 const TOO_LARGE: &str = "too large: ";
 
 /// Appends a batch to the body of a write request.
-pub fn put_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
+pub fn encode_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
     shard.put(body);
     group.put(body);
     epoch.put(body);
@@ -58,39 +58,40 @@ pub fn put_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch:
 }
 
 /// One decoded batch of a write request.
-pub struct Asked {
+pub struct ReplicaWrite {
     pub epoch: u64,
     pub write: ShardWrite,
 }
 
 /// Decodes the body of a write request.
-pub fn batches_of(mut body: &[u8]) -> Result<Vec<Asked>, Malformed> {
+pub fn decode_batches(mut body: &[u8]) -> Result<Vec<ReplicaWrite>, Malformed> {
     let (mut batches, body) = (Vec::new(), &mut body);
     while !body.is_empty() {
-        let (shard, group, epoch) = (Coded::take(body)?, Coded::take(body)?, Coded::take(body)?);
-        let batch = Batch::from_bytes(Coded::take(body)?).map_err(|error| Malformed(error.0))?;
-        batches.push(Asked { epoch, write: ShardWrite { shard, group, batch } });
+        let (shard, group, epoch) =
+            (BinaryCodec::take(body)?, BinaryCodec::take(body)?, BinaryCodec::take(body)?);
+        let batch = Batch::from_bytes(BinaryCodec::take(body)?).map_err(|error| Malformed(error.0))?;
+        batches.push(ReplicaWrite { epoch, write: ShardWrite { shard, group, batch } });
     }
     Ok(batches)
 }
 
 /// A replica's result for one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taken {
+pub enum ReplicaWriteResult {
     /// The batch is durable.
     Stored,
     /// The shard was dropped.
-    Gone,
+    ShardDropped,
     /// The shard's owners changed at this metadata index.
-    Moved(u64),
+    OwnersChanged(u64),
     /// The write failed for the given reason and may be retried.
-    Refused(String),
+    Rejected(String),
     /// The batch, together with the others in the request, exceeds a fixed limit. Only a smaller request can
     /// succeed.
     TooLarge(String),
 }
 
-impl Response for Taken {
+impl Response for ReplicaWriteResult {
     fn is_stored(&self) -> bool {
         *self == Self::Stored
     }
@@ -100,33 +101,33 @@ impl Response for Taken {
     }
 }
 
-impl Coded for Taken {
+impl BinaryCodec for ReplicaWriteResult {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Stored => out.push(0),
-            Self::Gone => out.push(1),
-            Self::Moved(epoch) => {
+            Self::ShardDropped => out.push(1),
+            Self::OwnersChanged(epoch) => {
                 out.push(2);
                 epoch.put(out);
             }
-            Self::Refused(reason) => {
+            Self::Rejected(reason) => {
                 out.push(3);
                 reason.put(out);
             }
-            Self::TooLarge(reason) => Self::Refused(format!("{TOO_LARGE}{reason}")).put(out),
+            Self::TooLarge(reason) => Self::Rejected(format!("{TOO_LARGE}{reason}")).put(out),
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
             0 => Self::Stored,
-            1 => Self::Gone,
-            2 => Self::Moved(Coded::take(bytes)?),
+            1 => Self::ShardDropped,
+            2 => Self::OwnersChanged(BinaryCodec::take(bytes)?),
             3 => {
-                let reason: String = Coded::take(bytes)?;
+                let reason: String = BinaryCodec::take(bytes)?;
                 match reason.strip_prefix(TOO_LARGE) {
                     Some(limit) => Self::TooLarge(limit.to_owned()),
-                    None => Self::Refused(reason),
+                    None => Self::Rejected(reason),
                 }
             }
             _ => return Err(Malformed("unknown write result")),
@@ -135,81 +136,86 @@ impl Coded for Taken {
 }
 
 /// Decodes the response to a write request that had `batches` batches.
-pub fn taken_from(mut answer: &[u8], batches: usize) -> Result<Vec<Taken>, Malformed> {
-    let taken = (0..batches).map(|_| Taken::take(&mut answer)).collect::<Result<_, _>>()?;
-    if answer.is_empty() { Ok(taken) } else { Err(Malformed("more results than batches")) }
+pub fn decode_write_results(
+    mut response: &[u8],
+    batches: usize,
+) -> Result<Vec<ReplicaWriteResult>, Malformed> {
+    let results = (0..batches).map(|_| ReplicaWriteResult::take(&mut response)).collect::<Result<_, _>>()?;
+    if response.is_empty() { Ok(results) } else { Err(Malformed("more results than batches")) }
 }
 
 /// Converts the outcome of a write RPC to one result per batch, or to an error message.
-pub fn taken_from_call(answer: Result<Vec<u8>, CallError>, batches: usize) -> Result<Vec<Taken>, String> {
-    match answer {
-        Ok(bytes) => {
-            taken_from(&bytes, batches).map_err(|Malformed(what)| format!("malformed response: {what}"))
-        }
-        Err(error @ CallError::TooLarge) => Ok(vec![Taken::TooLarge(error.to_string()); batches]),
+pub fn write_results_from_rpc(
+    response: Result<Vec<u8>, RpcError>,
+    batches: usize,
+) -> Result<Vec<ReplicaWriteResult>, String> {
+    match response {
+        Ok(bytes) => decode_write_results(&bytes, batches)
+            .map_err(|Malformed(reason)| format!("malformed response: {reason}")),
+        Err(error @ RpcError::TooLarge) => Ok(vec![ReplicaWriteResult::TooLarge(error.to_string()); batches]),
         Err(error) => Err(error.to_string()),
     }
 }
 
 /// Encodes a [`RpcMethod::RegisterFields`] request.
-pub fn put_fields(group: ShardGroupId, asked: Vec<FieldDefinition>) -> Vec<u8> {
-    binary::bytes_of(&(group, asked))
+pub fn encode_fields_request(group: ShardGroupId, fields: Vec<FieldDefinition>) -> Vec<u8> {
+    binary::encode(&(group, fields))
 }
 
 /// Decodes the assigned field types. Fails if the node rejected the request or the response is malformed.
-pub fn fields_from(mut answer: &[u8]) -> Result<Vec<FieldDefinition>, String> {
-    if answer.is_empty() {
+pub fn decode_fields_response(mut response: &[u8]) -> Result<Vec<FieldDefinition>, String> {
+    if response.is_empty() {
         return Err("the node is starting or shutting down".to_owned());
     }
-    let malformed = |Malformed(what)| format!("malformed response: {what}");
-    match take_byte(&mut answer).map_err(malformed)? {
-        0 => binary::whole(answer).map_err(malformed),
-        _ => Err(binary::whole(answer).map_err(malformed)?),
+    let malformed = |Malformed(reason)| format!("malformed response: {reason}");
+    match take_byte(&mut response).map_err(malformed)? {
+        0 => binary::decode_exact(response).map_err(malformed),
+        _ => Err(binary::decode_exact(response).map_err(malformed)?),
     }
 }
 
 /// Handles inbound replication RPCs on one core.
-pub struct Writes {
+pub struct ReplicaService {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
-    held: RefCell<Held>,
-    lack: Option<Lack>,
+    local_shards: RefCell<LocalShards>,
+    record_gaps: Option<GapRecorder>,
 }
 
 /// A callback that durably records writes that a node is missing.
-pub type Lack = Rc<dyn Fn(NodeId, Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
+pub type GapRecorder = Rc<dyn Fn(NodeId, Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
 
 /// A cache of this node's shards, valid for one metadata index.
 #[derive(Default)]
-struct Held {
+struct LocalShards {
     index: Option<u64>,
     /// The core and ownership epoch of each shard.
     shards: HashMap<ShardId, (usize, u64)>,
 }
 
-impl Writes {
+impl ReplicaService {
     pub fn new(cores: Cores, nodes: Rc<dyn Nodes>) -> Self {
-        Self { cores, nodes, held: RefCell::default(), lack: None }
+        Self { cores, nodes, local_shards: RefCell::default(), record_gaps: None }
     }
 
     /// Records the gaps that peers report in `hints`.
-    pub fn noting_gaps<D: Disk>(self, hints: &HintQueues<D>) -> Self {
-        Self { lack: Some(hints.noting()), ..self }
+    pub fn with_gap_store<D: Disk>(self, hints: &HintQueues<D>) -> Self {
+        Self { record_gaps: Some(hints.gap_recorder()), ..self }
     }
 
     /// Handles a replication RPC. Returns `None` for other methods and for requests that cannot be decoded.
-    pub async fn serve(&self, call: Call, body: &[u8]) -> Option<Vec<u8>> {
-        match call {
-            Call::Write => self.write(body).await,
-            Call::RegisterFields => self.register_fields(body).await,
-            Call::KnownFields => field_types::known(&self.cores, body).await,
-            Call::Files => shard_copy::serve(&self.cores, body).await,
-            Call::Bring => backup_source::serve(&self.cores, body).await,
-            Call::Debts => Some(binary::bytes_of(&watermark::word(&self.cores).await)),
-            Call::Gaps => {
-                let (node, gaps) = binary::whole(body).ok()?;
-                let noted = self.lack.as_ref()?(node, gaps).await;
-                Some(if noted.is_ok() { vec![0] } else { Vec::new() })
+    pub async fn serve(&self, method: RpcMethod, body: &[u8]) -> Option<Vec<u8>> {
+        match method {
+            RpcMethod::Write => self.write(body).await,
+            RpcMethod::RegisterFields => self.register_fields(body).await,
+            RpcMethod::KnownFields => field_types::serve_known_fields(&self.cores, body).await,
+            RpcMethod::ShardFiles => shard_copy::serve(&self.cores, body).await,
+            RpcMethod::ImportFiles => backup_source::serve(&self.cores, body).await,
+            RpcMethod::ReplicationStatus => Some(binary::encode(&watermark::local_status(&self.cores).await)),
+            RpcMethod::ReportGaps => {
+                let (node, gaps) = binary::decode_exact(body).ok()?;
+                let recorded = self.record_gaps.as_ref()?(node, gaps).await;
+                Some(if recorded.is_ok() { vec![0] } else { Vec::new() })
             }
             _ => None,
         }
@@ -218,22 +224,22 @@ impl Writes {
     /// Handles a write request. Batches reported as stored are durable. Returns `None` if the request cannot
     /// be decoded.
     pub async fn write(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let batches = batches_of(body).ok()?;
+        let batches = decode_batches(body).ok()?;
         // Advance the clock, so that this node's later overwrites get higher versions.
-        batches.iter().for_each(|asked| self.cores.see_clock(asked.write.batch.version().0));
-        let newest = batches.iter().map(|asked| asked.epoch).max().unwrap_or(0);
-        self.catalogue_reaches(newest).await;
-        let mut taken = vec![Taken::Gone; batches.len()];
+        batches.iter().for_each(|request| self.cores.observe_timestamp(request.write.batch.version().0));
+        let newest = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
+        self.wait_for_meta_index(newest).await;
+        let mut results = vec![ReplicaWriteResult::ShardDropped; batches.len()];
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();
-        for (at, Asked { epoch, write }) in batches.into_iter().enumerate() {
+        for (at, ReplicaWrite { epoch, write }) in batches.into_iter().enumerate() {
             let core = match self.core_of(&write, epoch) {
                 Ok(core) => core,
-                Err(why_not) => {
-                    taken[at] = why_not;
+                Err(failure) => {
+                    results[at] = failure;
                     continue;
                 }
             };
-            match by_core.iter_mut().find(|(known, ..)| *known == core) {
+            match by_core.iter_mut().find(|(existing, ..)| *existing == core) {
                 Some((_, positions, writes)) => {
                     positions.push(at);
                     writes.push(write);
@@ -244,48 +250,50 @@ impl Writes {
         let calls = by_core.into_iter().map(|(core, positions, writes)| async move {
             (positions, self.cores.write(core, writes).await)
         });
-        for (positions, written) in together(calls.collect()).await {
-            let of_core = match written {
-                Ok(_) => Taken::Stored,
-                Err(error @ tidemark_engine::Error::Limit { .. }) => Taken::TooLarge(error.to_string()),
-                Err(error) => Taken::Refused(error.to_string()),
+        for (positions, written) in join_all(calls.collect()).await {
+            let result = match written {
+                Ok(_) => ReplicaWriteResult::Stored,
+                Err(error @ tidemark_engine::Error::Limit { .. }) => {
+                    ReplicaWriteResult::TooLarge(error.to_string())
+                }
+                Err(error) => ReplicaWriteResult::Rejected(error.to_string()),
             };
-            positions.into_iter().for_each(|at| taken[at] = of_core.clone());
+            positions.into_iter().for_each(|at| results[at] = result.clone());
         }
-        let mut answer = Vec::with_capacity(taken.len());
-        taken.iter().for_each(|one| one.put(&mut answer));
-        Some(answer)
+        let mut response = Vec::with_capacity(results.len());
+        results.iter().for_each(|result| result.put(&mut response));
+        Some(response)
     }
 
     async fn register_fields(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let (group, asked): (ShardGroupId, Vec<FieldDefinition>) = binary::whole(body).ok()?;
-        let mut answer = Vec::new();
-        match self.decide(group, asked).await {
-            Ok(decided) => {
-                answer.push(0);
-                decided.put(&mut answer);
+        let (group, fields): (ShardGroupId, Vec<FieldDefinition>) = binary::decode_exact(body).ok()?;
+        let mut response = Vec::new();
+        match self.assign_types(group, fields).await {
+            Ok(assigned) => {
+                response.push(0);
+                assigned.put(&mut response);
             }
             Err(reason) => {
-                answer.push(1);
-                reason.put(&mut answer);
+                response.push(1);
+                reason.put(&mut response);
             }
         }
-        Some(answer)
+        Some(response)
     }
 
-    async fn decide(
+    async fn assign_types(
         &self,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        fields: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, String> {
-        let this = NodeId(self.cores.node());
-        let registrar = || self.cores.view().current().live_group(group).map(|info| info.registrar);
-        if registrar() != Some(this) {
-            self.until(|| registrar() == Some(this)).await;
+        let local_node = NodeId(self.cores.node());
+        let authority = || self.cores.view().current().live_group(group).map(|info| info.type_authority);
+        if authority() != Some(local_node) {
+            self.wait_until(|| authority() == Some(local_node)).await;
         }
-        match registrar() {
-            Some(registrar) if registrar == this => {
-                field_types::decide(&self.cores, &*self.nodes, group, asked).await
+        match authority() {
+            Some(authority) if authority == local_node => {
+                field_types::assign_types(&self.cores, &*self.nodes, group, fields).await
             }
             Some(other) => Err(format!("node {other} assigns the field types of this shard group")),
             None => Err(format!("no shard group {group}")),
@@ -293,37 +301,37 @@ impl Writes {
     }
 
     /// Returns the core that holds the shard, or the result to report if the write cannot be applied here.
-    fn core_of(&self, write: &ShardWrite, epoch: u64) -> Result<usize, Taken> {
-        let data = self.cores.view().current();
-        let mut held = self.held.borrow_mut();
-        if held.index != Some(data.index) {
-            let epochs = data.shards_of(NodeId(self.cores.node()));
-            let placed = epochs
-                .filter_map(|(_, shard, _)| Some((shard.id, (self.cores.core_of(shard)?, shard.epoch))));
-            *held = Held { index: Some(data.index), shards: placed.collect() };
+    fn core_of(&self, write: &ShardWrite, epoch: u64) -> Result<usize, ReplicaWriteResult> {
+        let meta = self.cores.view().current();
+        let mut local_shards = self.local_shards.borrow_mut();
+        if local_shards.index != Some(meta.index) {
+            let owned = meta.shards_of(NodeId(self.cores.node()));
+            let entries =
+                owned.filter_map(|(_, shard, _)| Some((shard.id, (self.cores.core_of(shard)?, shard.epoch))));
+            *local_shards = LocalShards { index: Some(meta.index), shards: entries.collect() };
         }
-        match held.shards.get(&write.shard) {
-            Some((core, known)) if *known <= epoch => Ok(*core),
-            Some((_, known)) => Err(Taken::Moved(*known)),
-            None => match data.live_group(write.group).and_then(|group| group.shard(write.shard)) {
-                Some(elsewhere) => Err(Taken::Moved(elsewhere.epoch)),
-                None if epoch > data.index => {
-                    Err(Taken::Refused("the node's cluster metadata is out of date".to_owned()))
+        match local_shards.shards.get(&write.shard) {
+            Some((core, local_epoch)) if *local_epoch <= epoch => Ok(*core),
+            Some((_, local_epoch)) => Err(ReplicaWriteResult::OwnersChanged(*local_epoch)),
+            None => match meta.live_group(write.group).and_then(|group| group.shard(write.shard)) {
+                Some(elsewhere) => Err(ReplicaWriteResult::OwnersChanged(elsewhere.epoch)),
+                None if epoch > meta.index => {
+                    Err(ReplicaWriteResult::Rejected("the node's cluster metadata is out of date".to_owned()))
                 }
-                None => Err(Taken::Gone),
+                None => Err(ReplicaWriteResult::ShardDropped),
             },
         }
     }
 
-    async fn catalogue_reaches(&self, index: u64) {
-        self.until(|| self.cores.view().current().index >= index).await;
+    async fn wait_for_meta_index(&self, index: u64) {
+        self.wait_until(|| self.cores.view().current().index >= index).await;
     }
 
-    async fn until(&self, is_so: impl Fn() -> bool) {
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         let runtime = self.cores.runtime();
-        let end_ns = runtime.monotonic_ns() + CATALOGUE_WAIT_MAX.as_nanos() as u64;
-        while !is_so() && runtime.monotonic_ns() < end_ns {
-            runtime.sleep(CATALOGUE_LOOKS).await;
+        let deadline_ns = runtime.monotonic_ns() + META_WAIT_TIMEOUT.as_nanos() as u64;
+        while !condition() && runtime.monotonic_ns() < deadline_ns {
+            runtime.sleep(META_POLL_INTERVAL).await;
         }
     }
 }
@@ -336,41 +344,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_read_back_and_no_other_number_of_batches() {
+    fn write_results_round_trip_and_count_must_match() {
         let all = [
-            Taken::Stored,
-            Taken::Refused("disk full: 7 bytes free".to_owned()),
-            Taken::Moved(300),
-            Taken::Gone,
-            Taken::TooLarge("write pool exceeded".to_owned()),
+            ReplicaWriteResult::Stored,
+            ReplicaWriteResult::Rejected("disk full: 7 bytes free".to_owned()),
+            ReplicaWriteResult::OwnersChanged(300),
+            ReplicaWriteResult::ShardDropped,
+            ReplicaWriteResult::TooLarge("write pool exceeded".to_owned()),
         ];
-        let mut answer = Vec::new();
-        all.iter().for_each(|one| one.put(&mut answer));
-        assert_eq!(taken_from(&answer, 5).as_deref(), Ok(&all[..]));
-        assert!(taken_from(&answer, 4).is_err() && taken_from(&answer, 6).is_err());
+        let mut response = Vec::new();
+        all.iter().for_each(|result| result.put(&mut response));
+        assert_eq!(decode_write_results(&response, 5).as_deref(), Ok(&all[..]));
+        assert!(decode_write_results(&response, 4).is_err() && decode_write_results(&response, 6).is_err());
     }
 
     #[test]
-    fn types_are_asked_for_and_answered() {
+    fn field_registration_round_trips() {
         let field = FieldDefinition {
             measurement: b"m".to_vec(),
             field: b"v".to_vec(),
             field_type: FieldType::Unsigned,
         };
-        let body = put_fields(ShardGroupId(3), vec![field.clone()]);
-        assert_eq!(binary::whole(&body), Ok((ShardGroupId(3), vec![field.clone()])));
-        assert_eq!(fields_from(&[&[0], &body[1..]].concat()), Ok(vec![field]));
-        assert_eq!(fields_from(&[1, 2, b'n', b'o']), Err("no".to_owned()));
-        assert!(fields_from(&[]).is_err());
+        let body = encode_fields_request(ShardGroupId(3), vec![field.clone()]);
+        assert_eq!(binary::decode_exact(&body), Ok((ShardGroupId(3), vec![field.clone()])));
+        assert_eq!(decode_fields_response(&[&[0], &body[1..]].concat()), Ok(vec![field]));
+        assert_eq!(decode_fields_response(&[1, 2, b'n', b'o']), Err("no".to_owned()));
+        assert!(decode_fields_response(&[]).is_err());
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(
+        fn decoding_arbitrary_bytes_does_not_panic(
             bytes in prop::collection::vec(any::<u8>(), 0..100),
             count in 0usize..9,
         ) {
-            let _ = (taken_from(&bytes, count), fields_from(&bytes), batches_of(&bytes).is_ok());
+            let _ = (decode_write_results(&bytes, count), decode_fields_response(&bytes), decode_batches(&bytes).is_ok());
         }
     }
 }

@@ -61,7 +61,7 @@ pub async fn send_in_parts<'a, R: Response, E>(
 /// Returns the first and the second half of a batch's rows, each with only the series and shapes that it
 /// uses.
 fn halves(batch: &Batch) -> [Batch; 2] {
-    let (keys, mut rows) = (batch.series().whole(), batch.rows());
+    let (keys, mut rows) = (batch.series().decode_all(), batch.rows());
     let (clock, node) = batch.version();
     [batch.row_count() / 2, batch.row_count().div_ceil(2)].map(|count| {
         let mut builder = BatchBuilder::new();
@@ -93,7 +93,7 @@ mod tests {
     use futures_lite::future::block_on;
     use tidemark_engine::model::{FieldType, SeriesKey};
 
-    use super::super::remote_write::Taken;
+    use super::super::remote_write::ReplicaWriteResult;
     use super::*;
 
     /// The replica is busy whenever a request that fits has a row of this size.
@@ -112,7 +112,7 @@ mod tests {
     }
 
     /// Sends batches to a replica that accepts requests up to size 10.
-    fn check(batches: &[&[i64]], expected_requests: &[&[i64]], expected: &[Taken]) {
+    fn check(batches: &[&[i64]], expected_requests: &[&[i64]], expected: &[ReplicaWriteResult]) {
         let batches: Vec<_> = batches.iter().map(|sizes| batch(sizes)).collect();
         let stored = RefCell::new(Vec::new());
         let responses = block_on(send_in_parts(batches.iter(), async |parts: &[Part<'_>]| {
@@ -120,12 +120,12 @@ mod tests {
             let sizes: Vec<_> =
                 parts.iter().flat_map(|(_, part)| part.rows()).map(|row| row.timestamp).collect();
             let response = if sizes.iter().sum::<i64>() > 10 {
-                Taken::TooLarge(String::new())
+                ReplicaWriteResult::TooLarge(String::new())
             } else if sizes.contains(&BUSY) {
-                Taken::Refused(String::new())
+                ReplicaWriteResult::Rejected(String::new())
             } else {
                 stored.borrow_mut().push(sizes);
-                Taken::Stored
+                ReplicaWriteResult::Stored
             };
             Ok::<_, ()>(vec![response; parts.len()])
         }));
@@ -135,8 +135,11 @@ mod tests {
 
     #[test]
     fn parts_are_stored_in_order_until_one_must_be_retried() {
-        let (stored, too_large, busy) =
-            (|| Taken::Stored, || Taken::TooLarge(String::new()), || Taken::Refused(String::new()));
+        let (stored, too_large, busy) = (
+            || ReplicaWriteResult::Stored,
+            || ReplicaWriteResult::TooLarge(String::new()),
+            || ReplicaWriteResult::Rejected(String::new()),
+        );
         check(&[&[1, 2], &[3]], &[&[1, 2, 3]], &[stored(), stored()]);
         check(&[&[9], &[4], &[5]], &[&[9], &[4, 5]], &[stored(), stored(), stored()]);
         check(&[&[4, 5, 6, 7, 3]], &[&[4, 5], &[6], &[7, 3]], &[stored()]);

@@ -6,34 +6,34 @@ use tidemark_engine::model::NodeId;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_runtime::Gauges;
 
-use super::log_limit::Told;
+use super::log_limit::LogRateLimiter;
 
 /// Authentication settings for the RPC port, shared by all cores. Without a secret or TLS, the port must not
 /// be reachable from other hosts.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct RpcAuth {
     pub secret: Option<Secret>,
     pub tls: Option<NodeTls>,
     /// Limits how often connection failures are logged.
-    pub told: Told,
-    pub name: Name,
+    pub log_limiter: LogRateLimiter,
+    pub identity: NodeIdentity,
 }
 
 /// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
 /// to perform a handshake.
 #[derive(Clone)]
-pub struct Name {
+pub struct NodeIdentity {
     cluster: Gauges,
     node: Gauges,
 }
 
-impl Default for Name {
+impl Default for NodeIdentity {
     fn default() -> Self {
         Self { cluster: Gauges::new(1), node: Gauges::new(1) }
     }
 }
 
-impl Name {
+impl NodeIdentity {
     pub fn set(&self, cluster: u64, node: NodeId) {
         self.cluster.set(0, cluster);
         self.node.set(0, node.0);
@@ -44,9 +44,9 @@ impl Name {
     }
 }
 
-impl Access {
+impl RpcAuth {
     /// Returns true if peers are not authenticated.
-    pub fn is_open(&self) -> bool {
+    pub fn is_unauthenticated(&self) -> bool {
         self.secret.is_none() && self.tls.is_none()
     }
 }

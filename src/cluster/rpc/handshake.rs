@@ -8,51 +8,51 @@ use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
 use tidemark_net::Error;
-use tidemark_net::mux::handshake::{Agreed, Handshake, Identity, Lane, Room};
+use tidemark_net::mux::handshake::{Handshake, Identity, Lane, Negotiated, RequestLimits};
 use tidemark_net::rpc::client::{Client, Request};
-use tidemark_net::rpc::{Clock, greet, nonce};
+use tidemark_net::rpc::{Clock, nonce, perform_handshake};
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{BoxStream, Connector};
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::cluster::{Access, Call, CallError};
+use crate::cluster::{RpcAuth, RpcError, RpcMethod};
 
 /// Time limit for connection setup, including TCP, TLS and the handshake.
-pub const GREETING_MAX: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limit on the bytes of in-flight requests per inbound connection. Matches the limit between two cores.
-pub const ROOM: Room = Room { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
+pub const REQUEST_WINDOW: RequestLimits = RequestLimits { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 
 /// Opens and accepts connections for one core. Cheap to clone.
 #[derive(Clone)]
-pub struct Greeter {
+pub struct Handshaker {
     pub runtime: Runtime,
-    pub access: Access,
+    pub auth: RpcAuth,
     connector: Rc<dyn Connector>,
 }
 
-impl Greeter {
-    pub fn new(runtime: Runtime, connector: Rc<dyn Connector>, access: Access) -> Self {
-        Self { runtime, access, connector }
+impl Handshaker {
+    pub fn new(runtime: Runtime, connector: Rc<dyn Connector>, auth: RpcAuth) -> Self {
+        Self { runtime, auth, connector }
     }
 
     /// Sets the IDs that this node presents in later handshakes.
-    pub fn call_itself(&self, cluster: u64, node: NodeId) {
-        self.access.name.set(cluster, node);
+    pub fn set_identity(&self, cluster: u64, node: NodeId) {
+        self.auth.identity.set(cluster, node);
     }
 
     /// Spawns a connection's I/O task. It does not run at control priority, because a burst of data must not
     /// starve other tasks.
-    pub fn spawn(&self, lane: Lane, moving: impl Future<Output = ()> + 'static) {
+    pub fn spawn(&self, lane: Lane, io_task: impl Future<Output = ()> + 'static) {
         let priority = match lane {
-            Lane::Prompt => Priority::Ingest,
-            Lane::Bulk => Priority::Answer,
+            Lane::LowLatency => Priority::Ingest,
+            Lane::Bulk => Priority::Interactive,
         };
-        self.runtime.spawn_between_nodes(priority, moving);
+        self.runtime.spawn_transport(priority, io_task);
     }
 
     pub fn node(&self) -> NodeId {
-        self.access.name.get().1
+        self.auth.identity.get().1
     }
 
     pub fn clock(&self) -> Clock {
@@ -61,8 +61,14 @@ impl Greeter {
     }
 
     fn identity(&self) -> Result<Identity, Error> {
-        let (cluster, NodeId(node)) = self.access.name.get();
-        Ok(Identity { cluster, node, wall_ns: self.runtime.wall_ns(), room: ROOM, nonce: nonce()? })
+        let (cluster, NodeId(node)) = self.auth.identity.get();
+        Ok(Identity {
+            cluster,
+            node,
+            wall_ns: self.runtime.wall_ns(),
+            limits: REQUEST_WINDOW,
+            nonce: nonce()?,
+        })
     }
 
     /// Connects to `address` and verifies that the peer is `expected`, unless that is 0. Returns the client
@@ -73,36 +79,37 @@ impl Greeter {
         lane: Lane,
         expected: NodeId,
     ) -> Result<(Client, impl Future<Output = Result<(), Error>> + use<>), Error> {
-        let met = async {
+        let connected = async {
             let mut stream = self.connector.connect(self.resolve(address).await?).await?;
-            stream.keep_little_unsent();
-            if let Some(tls) = &self.access.tls {
+            stream.limit_unsent_bytes();
+            if let Some(tls) = &self.auth.tls {
                 let name = address.rsplit_once(':').map_or(address, |(host, _)| host);
                 let name = name.trim_start_matches('[').trim_end_matches(']');
                 stream = Box::new(Tls::connect(stream, Arc::clone(&tls.client), name).await?);
             }
-            let handshake = Handshake::dial(self.identity()?, self.access.secret.clone(), lane, expected.0);
-            let agreed = greet(&mut stream, handshake).await?;
-            Ok((stream, agreed))
+            let handshake = Handshake::dial(self.identity()?, self.auth.secret.clone(), lane, expected.0);
+            let negotiated = perform_handshake(&mut stream, handshake).await?;
+            Ok((stream, negotiated))
         };
-        let met = self.runtime.timeout(GREETING_MAX, met).await;
-        let (stream, agreed) = met.unwrap_or(Err(Error::Timeout("timed out connecting to the node")))?;
-        Ok(Client::new(stream, &agreed, self.clock()))
+        let connected = self.runtime.timeout(HANDSHAKE_TIMEOUT, connected).await;
+        let (stream, negotiated) =
+            connected.unwrap_or(Err(Error::Timeout("timed out connecting to the node")))?;
+        Ok(Client::new(stream, &negotiated, self.clock()))
     }
 
     /// Performs the server side of TLS and the handshake on a newly accepted stream.
-    pub async fn welcome(&self, mut stream: BoxStream) -> Result<(BoxStream, Agreed), Error> {
-        stream.keep_little_unsent();
-        let met = async {
-            if let Some(tls) = &self.access.tls {
+    pub async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, Negotiated), Error> {
+        stream.limit_unsent_bytes();
+        let connected = async {
+            if let Some(tls) = &self.auth.tls {
                 stream = Box::new(Tls::accept(stream, Arc::clone(&tls.server)).await?);
             }
-            let handshake = Handshake::accept(self.identity()?, self.access.secret.clone());
-            let agreed = greet(&mut stream, handshake).await?;
-            Ok((stream, agreed))
+            let handshake = Handshake::accept(self.identity()?, self.auth.secret.clone());
+            let negotiated = perform_handshake(&mut stream, handshake).await?;
+            Ok((stream, negotiated))
         };
-        let met = self.runtime.timeout(GREETING_MAX, met).await;
-        met.unwrap_or(Err(Error::Timeout("the peer did not complete the handshake in time")))
+        let connected = self.runtime.timeout(HANDSHAKE_TIMEOUT, connected).await;
+        connected.unwrap_or(Err(Error::Timeout("the peer did not complete the handshake in time")))
     }
 
     async fn resolve(&self, address: &str) -> Result<SocketAddr, Error> {
@@ -118,29 +125,34 @@ impl Greeter {
 
     /// Sends one RPC to `address` over a temporary connection. A joining node uses this because it knows no
     /// node IDs yet.
-    pub async fn ask(
+    pub async fn call_once(
         &self,
         address: &str,
-        call: Call,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
-    ) -> Result<Vec<u8>, CallError> {
-        let dialled = self.dial(address, Lane::Prompt, NodeId(0)).await;
-        let (client, moving) = dialled.map_err(|error| CallError::NotSent(error.to_string()))?;
-        let request =
-            Request { call: call.number(), is_urgent: true, body, time_ms: Some(time.as_millis() as u64) };
-        let mut answered = client.ask(request)?;
-        let answer = async { Some(answered.whole().await) };
-        let ended = async {
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RpcError> {
+        let dialed = self.dial(address, Lane::LowLatency, NodeId(0)).await;
+        let (client, io_task) = dialed.map_err(|error| RpcError::NotSent(error.to_string()))?;
+        let request = Request {
+            call: method.number(),
+            is_urgent: true,
+            body,
+            timeout_ms: Some(timeout.as_millis() as u64),
+        };
+        let mut pending = client.call(request)?;
+        let response = async { Some(pending.read_all().await) };
+        let driver = async {
             // A connection error is also delivered to the pending RPC, so it can be ignored here.
-            let _ = moving.await;
+            let _ = io_task.await;
             std::future::pending().await
         };
-        let answer = self.runtime.timeout(time, futures_lite::future::or(answer, ended)).await.flatten();
-        answer.map_or_else(|| Err(CallError::Unknown(no_answer(time))), |answer| Ok(answer?))
+        let response =
+            self.runtime.timeout(timeout, futures_lite::future::or(response, driver)).await.flatten();
+        response.map_or_else(|| Err(RpcError::Unknown(timeout_message(timeout))), |response| Ok(response?))
     }
 }
 
-pub fn no_answer(time: Duration) -> String {
-    format!("no response within {time:?}")
+pub fn timeout_message(timeout: Duration) -> String {
+    format!("no response within {timeout:?}")
 }

@@ -16,22 +16,22 @@ use tidemark_net::mux::handshake::Lane;
 use tidemark_net::rpc::client::Client;
 use tidemark_runtime::Priority;
 
-use super::handshake::Greeter;
-use crate::cluster::{Call, NodeState};
+use super::handshake::Handshaker;
+use crate::cluster::{NodeState, RpcMethod};
 
 /// A bulk connection is closed after being idle for this long.
-const IDLE_MAX_MS: u64 = 60_000;
+const IDLE_TIMEOUT_MS: u64 = 60_000;
 
 /// Lower bound of the response time after which a node counts as slow.
-const LATE_NS: u64 = 50_000_000;
+const SLOW_THRESHOLD_MIN_NS: u64 = 50_000_000;
 
 /// A node is unreachable if a ping is unanswered for this long. Pings are sent after one to two idle seconds.
-const SILENT_MS: u64 = 2_000;
+const UNREACHABLE_AFTER_MS: u64 = 2_000;
 
 /// Number and initial delay of the fast reconnection attempts. The delay doubles each time. These attempts
 /// quickly find a node that has just started or joined. Later ones happen once per tick.
-const ATTEMPTS: u32 = 5;
-const ATTEMPT: Duration = Duration::from_millis(50);
+const FAST_RETRIES: u32 = 5;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A connection that lasted longer than this is reopened immediately when it closes.
 const STABLE_MS: u64 = 1_000;
@@ -40,135 +40,145 @@ const STABLE_MS: u64 = 1_000;
 pub type Addresses = Rc<RefCell<BTreeMap<NodeId, String>>>;
 
 pub struct Peer {
-    pub prompt: Rc<Link>,
+    pub low_latency: Rc<Link>,
     pub bulk: Rc<Link>,
-    pub replies: Replies,
-    silent_since_ns: Cell<Option<u64>>,
+    pub latency: LatencyTracker,
+    unreachable_since_ns: Cell<Option<u64>>,
 }
 
 impl Peer {
-    pub fn new(node: NodeId, greeter: &Greeter, addresses: &Addresses) -> Self {
+    pub fn new(node: NodeId, handshaker: &Handshaker, addresses: &Addresses) -> Self {
         let link = |lane| {
-            let (state, is_dialling, is_refused, failures, changed, idle_since_ms) = Default::default();
-            let (greeter, addresses) = (greeter.clone(), Rc::clone(addresses));
+            let (state, is_dialing, is_refused, failures, changed, idle_since_ms) = Default::default();
+            let (handshaker, addresses) = (handshaker.clone(), Rc::clone(addresses));
             Rc::new(Link {
-                greeter,
+                handshaker,
                 addresses,
                 node,
                 lane,
                 state,
-                is_dialling,
+                is_dialing,
                 is_refused,
                 failures,
                 changed,
                 idle_since_ms,
             })
         };
-        let (replies, silent_since_ns) = Default::default();
-        Self { prompt: link(Lane::Prompt), bulk: link(Lane::Bulk), replies, silent_since_ns }
+        let (replies, unreachable_since_ns) = Default::default();
+        Self {
+            low_latency: link(Lane::LowLatency),
+            bulk: link(Lane::Bulk),
+            latency: replies,
+            unreachable_since_ns,
+        }
     }
 
     /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
-    pub fn leave(&self) {
-        self.prompt.set(State::Idle);
-        self.bulk.set(State::Idle);
+    pub fn disconnect(&self) {
+        self.low_latency.set_state(State::Idle);
+        self.bulk.set_state(State::Idle);
     }
 
     /// Returns the connection for `method`. Large responses use their own, so that they do not delay write
     /// acknowledgments.
-    pub fn link(&self, call: Call) -> &Rc<Link> {
-        if call.priority() == Priority::Query { &self.bulk } else { &self.prompt }
+    pub fn link(&self, method: RpcMethod) -> &Rc<Link> {
+        if method.priority() == Priority::Query { &self.bulk } else { &self.low_latency }
     }
 
     /// Records when the node became unreachable. Called on every housekeeping tick.
-    pub fn note_silence(&self, now_ns: u64) {
-        let is_silent = self.state(now_ns) == NodeState::Silent;
-        self.silent_since_ns.set(is_silent.then(|| self.silent_since_ns.get().unwrap_or(now_ns)));
+    pub fn update_reachability(&self, now_ns: u64) {
+        let is_unreachable = self.state(now_ns) == NodeState::Unreachable;
+        self.unreachable_since_ns
+            .set(is_unreachable.then(|| self.unreachable_since_ns.get().unwrap_or(now_ns)));
     }
 
-    pub fn silence(&self, now_ns: u64) -> Duration {
-        let since = self.silent_since_ns.get().filter(|_| self.state(now_ns) == NodeState::Silent);
+    pub fn unreachable_for(&self, now_ns: u64) -> Duration {
+        let since = self.unreachable_since_ns.get().filter(|_| self.state(now_ns) == NodeState::Unreachable);
         Duration::from_nanos(since.map_or(0, |since| now_ns.saturating_sub(since)))
     }
 
     pub fn state(&self, now_ns: u64) -> NodeState {
-        let begun_ns = match &*self.prompt.state.borrow() {
-            State::Failing(_) => return NodeState::Silent,
-            State::Open(client) if client.silent_ms() >= SILENT_MS => return NodeState::Silent,
-            State::Dialling { since_ns } => Some(*since_ns),
-            State::Open(_) | State::Idle => self.replies.oldest_ns(),
+        let started_ns = match &*self.low_latency.state.borrow() {
+            State::Failing(_) => return NodeState::Unreachable,
+            State::Open(client) if client.silent_ms() >= UNREACHABLE_AFTER_MS => {
+                return NodeState::Unreachable;
+            }
+            State::Dialing { since_ns } => Some(*since_ns),
+            State::Open(_) | State::Idle => self.latency.oldest_ns(),
         };
-        match begun_ns {
-            Some(begun_ns) if now_ns.saturating_sub(begun_ns) > self.replies.late_ns() => NodeState::Late,
-            _ => NodeState::Up { reply_ns: self.replies.mean_ns.get() },
+        match started_ns {
+            Some(started_ns) if now_ns.saturating_sub(started_ns) > self.latency.slow_threshold_ns() => {
+                NodeState::Slow
+            }
+            _ => NodeState::Up { reply_ns: self.latency.mean_ns.get() },
         }
     }
 }
 
 /// Estimates the response time with the smoothing that TCP uses for round-trip times.
 #[derive(Default)]
-pub struct Replies {
+pub struct LatencyTracker {
     mean_ns: Cell<u64>,
-    spread_ns: Cell<u64>,
+    deviation_ns: Cell<u64>,
     /// The start time and unique ID of each in-flight RPC.
-    open: RefCell<BTreeSet<(u64, u64)>>,
-    next: Cell<u64>,
+    in_flight: RefCell<BTreeSet<(u64, u64)>>,
+    next_id: Cell<u64>,
 }
 
-impl Replies {
+impl LatencyTracker {
     /// Registers an in-flight RPC.
-    pub fn begin(&self, now_ns: u64) -> Awaited<'_> {
-        let entry = (now_ns, self.next.replace(self.next.get() + 1));
-        self.open.borrow_mut().insert(entry);
-        Awaited { replies: self, entry }
+    pub fn begin(&self, now_ns: u64) -> InFlightRpc<'_> {
+        let entry = (now_ns, self.next_id.replace(self.next_id.get() + 1));
+        self.in_flight.borrow_mut().insert(entry);
+        InFlightRpc { tracker: self, entry }
     }
 
-    fn note(&self, took_ns: u64) {
+    fn record(&self, elapsed_ns: u64) {
         if self.mean_ns.get() == 0 {
-            self.mean_ns.set(took_ns.max(1));
-            self.spread_ns.set(took_ns / 2);
+            self.mean_ns.set(elapsed_ns.max(1));
+            self.deviation_ns.set(elapsed_ns / 2);
             return;
         }
         let mean_ns = self.mean_ns.get();
-        self.spread_ns.set((self.spread_ns.get() * 3 + mean_ns.abs_diff(took_ns)) / 4);
-        self.mean_ns.set(((mean_ns * 7 + took_ns) / 8).max(1));
+        self.deviation_ns.set((self.deviation_ns.get() * 3 + mean_ns.abs_diff(elapsed_ns)) / 4);
+        self.mean_ns.set(((mean_ns * 7 + elapsed_ns) / 8).max(1));
     }
 
     fn oldest_ns(&self) -> Option<u64> {
-        self.open.borrow().first().map(|(begun_ns, _)| *begun_ns)
+        self.in_flight.borrow().first().map(|(started_ns, _)| *started_ns)
     }
 
-    fn late_ns(&self) -> u64 {
-        LATE_NS.max(self.mean_ns.get() + 8 * self.spread_ns.get())
+    fn slow_threshold_ns(&self) -> u64 {
+        SLOW_THRESHOLD_MIN_NS.max(self.mean_ns.get() + 8 * self.deviation_ns.get())
     }
 }
 
 /// Keeps an RPC registered as in flight until dropped.
-pub struct Awaited<'a> {
-    replies: &'a Replies,
+pub struct InFlightRpc<'a> {
+    tracker: &'a LatencyTracker,
     entry: (u64, u64),
 }
 
-impl Awaited<'_> {
-    pub fn came(&self, now_ns: u64) {
-        self.replies.note(now_ns.saturating_sub(self.entry.0));
+impl InFlightRpc<'_> {
+    pub fn record_response(&self, now_ns: u64) {
+        self.tracker.record(now_ns.saturating_sub(self.entry.0));
     }
 }
 
-impl Drop for Awaited<'_> {
+impl Drop for InFlightRpc<'_> {
     fn drop(&mut self) {
-        self.replies.open.borrow_mut().remove(&self.entry);
+        self.tracker.in_flight.borrow_mut().remove(&self.entry);
     }
 }
 
 /// A lazily opened connection to a node.
 pub struct Link {
-    greeter: Greeter,
+    handshaker: Handshaker,
     addresses: Addresses,
     node: NodeId,
     lane: Lane,
     state: RefCell<State>,
-    is_dialling: Cell<bool>,
+    is_dialing: Cell<bool>,
     /// True if the last attempt failed with "connection refused".
     is_refused: Cell<bool>,
     /// Consecutive failed connection attempts.
@@ -182,10 +192,10 @@ enum State {
     /// No connection has been requested.
     #[default]
     Idle,
-    Dialling {
+    Dialing {
         since_ns: u64,
     },
-    /// The connection may have closed since; see `Client::closed`.
+    /// The connection may have closed since; see `Client::close_reason`.
     Open(Rc<Client>),
     /// Holds the last error until an attempt succeeds.
     Failing(String),
@@ -200,8 +210,8 @@ impl Link {
             }
             match &*self.state.borrow() {
                 State::Open(client) => return Ok(Rc::clone(client)),
-                State::Failing(why) => return Err(why.clone()),
-                State::Idle | State::Dialling { .. } => {}
+                State::Failing(reason) => return Err(reason.clone()),
+                State::Idle | State::Dialing { .. } => {}
             }
             self.changed.after(self.changed.count()).await;
         }
@@ -217,24 +227,24 @@ impl Link {
 
     fn open_client(&self) -> Option<Rc<Client>> {
         match &*self.state.borrow() {
-            State::Open(client) if client.closed().is_none() => Some(Rc::clone(client)),
+            State::Open(client) if client.close_reason().is_none() => Some(Rc::clone(client)),
             _ => None,
         }
     }
 
     /// Starts a connection attempt unless one is in progress.
     fn open(self: &Rc<Self>) {
-        if self.is_dialling.replace(true) {
+        if self.is_dialing.replace(true) {
             return;
         }
-        let runtime = &self.greeter.runtime;
+        let runtime = &self.handshaker.runtime;
         if !matches!(&*self.state.borrow(), State::Failing(_)) {
-            self.set(State::Dialling { since_ns: runtime.monotonic_ns() });
+            self.set_state(State::Dialing { since_ns: runtime.monotonic_ns() });
         }
-        self.greeter.spawn(self.lane, Rc::clone(self).live());
+        self.handshaker.spawn(self.lane, Rc::clone(self).run());
     }
 
-    fn set(&self, state: State) {
+    fn set_state(&self, state: State) {
         // Drop the old state outside the borrow, because closing a connection may wake code that reads the
         // state.
         drop(self.state.replace(state));
@@ -242,85 +252,89 @@ impl Link {
     }
 
     /// Connects, then drives the connection until it closes.
-    async fn live(self: Rc<Self>) {
+    async fn run(self: Rc<Self>) {
         let Some(address) = self.address() else {
-            self.is_dialling.set(false);
-            return self
-                .set(State::Failing(format!("the cluster metadata has no address for node {}", self.node)));
+            self.is_dialing.set(false);
+            return self.set_state(State::Failing(format!(
+                "the cluster metadata has no address for node {}",
+                self.node
+            )));
         };
-        let dialled = self.greeter.dial(&address, self.lane, self.node).await;
-        self.is_dialling.set(false);
+        let dialed = self.handshaker.dial(&address, self.lane, self.node).await;
+        self.is_dialing.set(false);
         self.is_refused
-            .set(matches!(&dialled, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused));
-        let (client, moving) = match dialled {
-            Ok(dialled) => dialled,
+            .set(matches!(&dialed, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused));
+        let (client, io_task) = match dialed {
+            Ok(dialed) => dialed,
             Err(error) => {
-                let why = format!("{address}: {error}");
-                self.tell(&why);
-                self.set(State::Failing(why));
-                return self.try_again().await;
+                let reason = format!("{address}: {error}");
+                self.log_failure(&reason);
+                self.set_state(State::Failing(reason));
+                return self.retry_with_backoff().await;
             }
         };
         self.failures.set(0);
         if self.address().is_none() {
             // The node was removed while connecting.
-            return self.set(State::Idle);
+            return self.set_state(State::Idle);
         }
-        self.set(State::Open(Rc::new(client)));
-        let begun_ms = self.greeter.runtime.monotonic_ms();
-        let ended = moving.await;
-        let is_last = matches!(&*self.state.borrow(), State::Open(client) if client.closed().is_some());
-        if let Err(error) = ended {
-            let why = format!("{address}: {error}");
-            self.tell(&why);
-            if is_last {
-                self.set(State::Failing(why));
+        self.set_state(State::Open(Rc::new(client)));
+        let begun_ms = self.handshaker.runtime.monotonic_ms();
+        let result = io_task.await;
+        let is_current =
+            matches!(&*self.state.borrow(), State::Open(client) if client.close_reason().is_some());
+        if let Err(error) = result {
+            let reason = format!("{address}: {error}");
+            self.log_failure(&reason);
+            if is_current {
+                self.set_state(State::Failing(reason));
             }
         }
         // Reconnect immediately to find out whether the node is still up. If the connection was short-lived,
         // wait for the next tick to avoid a busy loop.
-        let lasted_ms = self.greeter.runtime.monotonic_ms() - begun_ms;
-        if is_last && self.lane == Lane::Prompt && lasted_ms > STABLE_MS {
+        let lasted_ms = self.handshaker.runtime.monotonic_ms() - begun_ms;
+        if is_current && self.lane == Lane::LowLatency && lasted_ms > STABLE_MS {
             self.open();
         }
     }
 
-    async fn try_again(self: &Rc<Self>) {
+    async fn retry_with_backoff(self: &Rc<Self>) {
         let failures = self.failures.replace(self.failures.get() + 1);
-        if self.lane == Lane::Prompt && failures < ATTEMPTS {
-            self.greeter.runtime.sleep(ATTEMPT * (1 << failures)).await;
+        if self.lane == Lane::LowLatency && failures < FAST_RETRIES {
+            self.handshaker.runtime.sleep(INITIAL_BACKOFF * (1 << failures)).await;
             if matches!(&*self.state.borrow(), State::Failing(_)) {
                 self.open();
             }
         }
     }
 
-    fn tell(&self, why: &str) {
-        if self.greeter.access.told.is_new(why, self.greeter.runtime.wall_ns()) {
-            tracing::info!(node = self.node.0, reason = why, "no connection to a node");
+    fn log_failure(&self, reason: &str) {
+        if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
+            tracing::info!(node = self.node.0, reason = reason, "no connection to a node");
         }
     }
 
     /// Sends pings, closes idle connections and reconnects. Called about once a second. `keep_alive` keeps
     /// the connection open even without RPCs.
-    pub fn tick(self: &Rc<Self>, is_kept: bool) {
-        let (is_prompt, now_ms) = (self.lane == Lane::Prompt, self.greeter.runtime.monotonic_ms());
+    pub fn tick(self: &Rc<Self>, keep_alive: bool) {
+        let (is_low_latency, now_ms) =
+            (self.lane == Lane::LowLatency, self.handshaker.runtime.monotonic_ms());
         if let Some(client) = self.open_client() {
-            client.tick(is_kept);
+            client.tick(keep_alive);
             let since_ms = self.idle_since_ms.get().filter(|_| !client.is_busy()).unwrap_or(now_ms);
             self.idle_since_ms.set(Some(since_ms));
-            if !is_prompt && now_ms - since_ms >= IDLE_MAX_MS {
-                self.set(State::Idle);
+            if !is_low_latency && now_ms - since_ms >= IDLE_TIMEOUT_MS {
+                self.set_state(State::Idle);
             }
             return;
         }
         self.idle_since_ms.set(None);
         let is_idle = matches!(&*self.state.borrow(), State::Idle);
-        if is_prompt && (is_kept || !is_idle) {
+        if is_low_latency && (keep_alive || !is_idle) {
             self.open();
         } else if matches!(&*self.state.borrow(), State::Failing(_)) {
             // Let the next RPC retry.
-            self.set(State::Idle);
+            self.set_state(State::Idle);
         }
     }
 }

@@ -8,38 +8,38 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::Data;
-use tidemark_net::rpc::client::{Answered, NoAnswer, Request};
+use tidemark_meta::ClusterMeta;
+use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::handshake::{Greeter, no_answer};
+use super::handshake::{Handshaker, timeout_message};
 use super::peer::{Addresses, Peer};
-use crate::cluster::{Call, CallError, NodeState, Nodes, Pieces};
+use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
 
 /// One core's connections to all peers. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers(Rc<Inner>);
 
 struct Inner {
-    greeter: Greeter,
+    handshaker: Handshaker,
     addresses: Addresses,
     /// Whether this core stays connected to every node to monitor its reachability.
-    is_watching: bool,
+    is_monitor: bool,
     peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
 }
 
 impl Peers {
     /// Starts the client. With `is_monitor`, it stays connected to every node even when idle. One core per
     /// node sets it.
-    pub fn start(greeter: Greeter, is_watching: bool) -> Self {
-        let runtime = greeter.runtime.clone();
+    pub fn start(handshaker: Handshaker, is_monitor: bool) -> Self {
+        let runtime = handshaker.runtime.clone();
         let (addresses, peers) = Default::default();
-        let inner = Rc::new(Inner { greeter, addresses, is_watching, peers });
-        let ticking = Rc::downgrade(&inner);
+        let inner = Rc::new(Inner { handshaker, addresses, is_monitor, peers });
+        let weak_inner = Rc::downgrade(&inner);
         runtime.clone().spawn(Priority::Control, async move {
             loop {
-                runtime.beat().await;
-                let Some(inner) = ticking.upgrade() else { return };
+                runtime.housekeeping_tick().await;
+                let Some(inner) = weak_inner.upgrade() else { return };
                 inner.tick();
             }
         });
@@ -50,120 +50,122 @@ impl Peers {
 impl Inner {
     fn peer(&self, node: NodeId) -> Rc<Peer> {
         let mut peers = self.peers.borrow_mut();
-        let new = || Rc::new(Peer::new(node, &self.greeter, &self.addresses));
+        let new = || Rc::new(Peer::new(node, &self.handshaker, &self.addresses));
         Rc::clone(peers.entry(node).or_insert_with(new))
     }
 
-    fn follow(&self, this: NodeId, catalogue: &Data) {
-        self.greeter.call_itself(catalogue.cluster_id, this);
-        let others = catalogue.nodes.iter().filter(|info| info.id != this && !info.tcp_address.is_empty());
+    fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
+        self.handshaker.set_identity(meta.cluster_id, local_node);
+        let others = meta.nodes.iter().filter(|info| info.id != local_node && !info.tcp_address.is_empty());
         let others = others.map(|info| (info.id, info.tcp_address.clone())).collect();
         *self.addresses.borrow_mut() = others;
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         self.peers.borrow_mut().retain(|node, peer| {
             let is_member = self.addresses.borrow().contains_key(node);
             if !is_member {
-                gone.push(Rc::clone(peer));
+                removed.push(Rc::clone(peer));
             }
             is_member
         });
-        gone.iter().for_each(|peer| peer.leave());
+        removed.iter().for_each(|peer| peer.disconnect());
     }
 
     fn tick(&self) {
-        if self.is_watching {
+        if self.is_monitor {
             let others: Vec<_> = self.addresses.borrow().keys().copied().collect();
             others.into_iter().for_each(|node| {
                 self.peer(node);
             });
         }
         let peers: Vec<_> = self.peers.borrow().values().cloned().collect();
-        let now_ns = self.greeter.runtime.monotonic_ns();
+        let now_ns = self.handshaker.runtime.monotonic_ns();
         for peer in peers {
-            peer.note_silence(now_ns);
-            peer.prompt.tick(self.is_watching);
+            peer.update_reachability(now_ns);
+            peer.low_latency.tick(self.is_monitor);
             peer.bulk.tick(false);
         }
     }
 
     /// Connects if necessary and sends a request. `timeout` applies only to connecting.
-    async fn ask(
+    async fn send(
         &self,
         peer: &Peer,
-        call: Call,
-        request: Asked,
-        time: Duration,
-    ) -> Result<Answered, CallError> {
-        let Asked { body, is_whole, time_ms } = request;
-        let connected = self.greeter.runtime.timeout(time, peer.link(call).client()).await;
-        let late = || Err(format!("no connection within {time:?}"));
-        let client = connected.unwrap_or_else(late).map_err(CallError::NotSent)?;
-        let is_urgent = call.priority() == Priority::Control;
-        let request = Request { call: call.number(), is_urgent, body, time_ms };
-        Ok(if is_whole { client.ask(request) } else { client.ask_for_pieces(request) }?)
+        method: RpcMethod,
+        request: OutboundRequest,
+        timeout: Duration,
+    ) -> Result<PendingResponse, RpcError> {
+        let OutboundRequest { body, is_unary, timeout_ms: time_ms } = request;
+        let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
+        let timed_out = || Err(format!("no connection within {timeout:?}"));
+        let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
+        let is_urgent = method.priority() == Priority::Control;
+        let request = Request { call: method.number(), is_urgent, body, timeout_ms: time_ms };
+        Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)
     }
 }
 
-struct Asked {
+struct OutboundRequest {
     body: Vec<u8>,
-    is_whole: bool,
-    time_ms: Option<u64>,
+    is_unary: bool,
+    timeout_ms: Option<u64>,
 }
 
 /// Returns true if the method's latency counts toward the node's health. These are the methods that writes
 /// and consensus wait for.
-fn is_measured(call: Call) -> bool {
-    matches!(call, Call::Raft | Call::Write | Call::RegisterFields)
+fn is_measured(method: RpcMethod) -> bool {
+    matches!(method, RpcMethod::Raft | RpcMethod::Write | RpcMethod::RegisterFields)
 }
 
 impl Nodes for Peers {
-    fn this(&self) -> NodeId {
-        self.0.greeter.node()
+    fn local_id(&self) -> NodeId {
+        self.0.handshaker.node()
     }
 
     fn state(&self, node: NodeId) -> NodeState {
         if !self.0.addresses.borrow().contains_key(&node) {
-            return NodeState::Silent;
+            return NodeState::Unreachable;
         }
-        self.0.peer(node).state(self.0.greeter.runtime.monotonic_ns())
+        self.0.peer(node).state(self.0.handshaker.runtime.monotonic_ns())
     }
 
-    fn silence(&self, node: NodeId) -> Duration {
+    fn unreachable_for(&self, node: NodeId) -> Duration {
         if !self.0.addresses.borrow().contains_key(&node) {
             return Duration::MAX;
         }
-        self.0.peer(node).silence(self.0.greeter.runtime.monotonic_ns())
+        self.0.peer(node).unreachable_for(self.0.handshaker.runtime.monotonic_ns())
     }
 
-    fn has_ended(&self, node: NodeId) -> bool {
-        self.0.peers.borrow().get(&node).is_some_and(|peer| peer.prompt.is_refused())
+    fn has_stopped(&self, node: NodeId) -> bool {
+        self.0.peers.borrow().get(&node).is_some_and(|peer| peer.low_latency.is_refused())
     }
 
     fn call(
         &self,
         node: NodeId,
-        call: Call,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
-    ) -> LocalFuture<Result<Vec<u8>, CallError>> {
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
-            let (runtime, peer) = (&inner.greeter.runtime, inner.peer(node));
-            let begun_ns = runtime.monotonic_ns();
-            let awaited = is_measured(call).then(|| peer.replies.begin(begun_ns));
-            let time_ms = Some(time.as_millis() as u64);
-            let mut answered = inner.ask(&peer, call, Asked { body, is_whole: true, time_ms }, time).await?;
-            let left = time.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - begun_ns));
-            match runtime.timeout(left, answered.whole()).await {
-                Some(answer) => {
-                    if let Some(awaited) = awaited.filter(|_| answer.is_ok()) {
-                        awaited.came(runtime.monotonic_ns());
+            let (runtime, peer) = (&inner.handshaker.runtime, inner.peer(node));
+            let started_ns = runtime.monotonic_ns();
+            let in_flight = is_measured(method).then(|| peer.latency.begin(started_ns));
+            let timeout_ms = Some(timeout.as_millis() as u64);
+            let mut response = inner
+                .send(&peer, method, OutboundRequest { body, is_unary: true, timeout_ms }, timeout)
+                .await?;
+            let remaining = timeout.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
+            match runtime.timeout(remaining, response.read_all()).await {
+                Some(result) => {
+                    if let Some(in_flight) = in_flight.filter(|_| result.is_ok()) {
+                        in_flight.record_response(runtime.monotonic_ns());
                     }
-                    Ok(answer?)
+                    Ok(result?)
                 }
-                None if answered.is_sent() => Err(CallError::Unknown(no_answer(time))),
-                None => Err(CallError::NotSent(format!(
-                    "the node had no capacity for the request within {time:?}"
+                None if response.is_sent() => Err(RpcError::Unknown(timeout_message(timeout))),
+                None => Err(RpcError::NotSent(format!(
+                    "the node had no capacity for the request within {timeout:?}"
                 ))),
             }
         })
@@ -172,57 +174,59 @@ impl Nodes for Peers {
     fn call_at(
         &self,
         address: String,
-        call: Call,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
-    ) -> LocalFuture<Result<Vec<u8>, CallError>> {
-        let greeter = self.0.greeter.clone();
-        Box::pin(async move { greeter.ask(&address, call, body, time).await })
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
+        let handshaker = self.0.handshaker.clone();
+        Box::pin(async move { handshaker.call_once(&address, method, body, timeout).await })
     }
 
-    fn follow(&self, this: NodeId, catalogue: &Data) {
-        self.0.follow(this, catalogue);
+    fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
+        self.0.update_membership(local_node, meta);
     }
 
     fn stream(
         &self,
         node: NodeId,
-        call: Call,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
-    ) -> LocalFuture<Result<Box<dyn Pieces>, CallError>> {
+        timeout: Duration,
+    ) -> LocalFuture<Result<Box<dyn ResponseStream>, RpcError>> {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let peer = inner.peer(node);
-            let answered =
-                inner.ask(&peer, call, Asked { body, is_whole: false, time_ms: None }, time).await?;
-            Ok(Box::new(Coming { answered, time, runtime: inner.greeter.runtime.clone() }) as Box<dyn Pieces>)
+            let response = inner
+                .send(&peer, method, OutboundRequest { body, is_unary: false, timeout_ms: None }, timeout)
+                .await?;
+            Ok(Box::new(TimedResponseStream { response, timeout, runtime: inner.handshaker.runtime.clone() })
+                as Box<dyn ResponseStream>)
         })
     }
 }
 
-struct Coming {
-    answered: Answered,
-    time: Duration,
+struct TimedResponseStream {
+    response: PendingResponse,
+    timeout: Duration,
     runtime: Runtime,
 }
 
-impl Pieces for Coming {
-    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, CallError>> + '_>> {
+impl ResponseStream for TimedResponseStream {
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>> {
         Box::pin(async move {
-            let piece = self.runtime.timeout(self.time, self.answered.next()).await;
-            Ok(piece.ok_or_else(|| CallError::Unknown(no_answer(self.time)))??)
+            let chunk = self.runtime.timeout(self.timeout, self.response.next()).await;
+            Ok(chunk.ok_or_else(|| RpcError::Unknown(timeout_message(self.timeout)))??)
         })
     }
 }
 
-impl From<NoAnswer> for CallError {
-    fn from(no_answer: NoAnswer) -> Self {
-        match no_answer {
-            NoAnswer::NotSent(why) => Self::NotSent(why),
-            NoAnswer::Unknown(why) => Self::Unknown(why),
-            NoAnswer::Unsupported => Self::Unsupported,
-            NoAnswer::TooLarge => Self::TooLarge,
+impl From<RequestError> for RpcError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::NotSent(reason) => Self::NotSent(reason),
+            RequestError::Unknown(reason) => Self::Unknown(reason),
+            RequestError::Unsupported => Self::Unsupported,
+            RequestError::TooLarge => Self::TooLarge,
         }
     }
 }

@@ -16,49 +16,49 @@ use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
 use tidemark_runtime::Priority;
 
-use super::handshake::{Greeter, ROOM};
-use crate::cluster::{Answer, Call, CallError, Service};
+use super::handshake::{Handshaker, REQUEST_WINDOW};
+use crate::cluster::{Responder, RpcError, RpcMethod, Service};
 
 /// Limit on connections that have not completed the handshake. Further ones are closed.
-const STRANGERS_MAX: usize = 64;
+const HANDSHAKES_MAX: usize = 64;
 
 /// Delay after a failed accept, because the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// One core's RPC server.
 pub struct Server {
-    greeter: Greeter,
+    handshaker: Handshaker,
     /// The memory budget for inbound requests.
     memory: Pool,
     service: Rc<dyn Service>,
-    strangers: Cell<usize>,
+    pending_handshakes: Cell<usize>,
     /// Dropping this sender stops the accept loops.
-    accepting: RefCell<Option<flume::Sender<()>>>,
-    ended: flume::Receiver<()>,
-    open: RefCell<Vec<Weak<server::Server>>>,
+    shutdown_sender: RefCell<Option<flume::Sender<()>>>,
+    shutdown: flume::Receiver<()>,
+    connections: RefCell<Vec<Weak<server::Server>>>,
 }
 
 impl Server {
-    pub fn start(greeter: Greeter, memory_bytes: u64, service: Rc<dyn Service>) -> Rc<Self> {
-        let (strangers, open) = Default::default();
-        let (accepting, ended) = flume::bounded(0);
-        let accepting = RefCell::new(Some(accepting));
-        let runtime = greeter.runtime.clone();
+    pub fn start(handshaker: Handshaker, memory_bytes: u64, service: Rc<dyn Service>) -> Rc<Self> {
+        let (pending_handshakes, connections) = Default::default();
+        let (shutdown_sender, shutdown) = flume::bounded(0);
+        let shutdown_sender = RefCell::new(Some(shutdown_sender));
+        let runtime = handshaker.runtime.clone();
         let server = Rc::new(Self {
-            greeter,
+            handshaker,
             memory: Pool::new(memory_bytes),
             service,
-            strangers,
-            accepting,
-            ended,
-            open,
+            pending_handshakes,
+            shutdown_sender,
+            shutdown,
+            connections,
         });
-        let ticking = Rc::downgrade(&server);
+        let weak_server = Rc::downgrade(&server);
         runtime.clone().spawn(Priority::Control, async move {
             loop {
-                runtime.beat().await;
-                let Some(server) = ticking.upgrade() else { return };
-                server.each(server::Server::tick);
+                runtime.housekeeping_tick().await;
+                let Some(server) = weak_server.upgrade() else { return };
+                server.for_each_connection(server::Server::tick);
             }
         });
         server
@@ -66,10 +66,10 @@ impl Server {
 
     /// Accepts connections until [`Self::finish`] is called.
     pub async fn accept<L: Listener>(self: Rc<Self>, listener: L) {
-        let ended = async {
-            let _ = self.ended.recv_async().await;
+        let shutdown = async {
+            let _ = self.shutdown.recv_async().await;
         };
-        or(self.accept_all(&listener), ended).await;
+        or(self.accept_all(&listener), shutdown).await;
     }
 
     async fn accept_all<L: Listener>(self: &Rc<Self>, listener: &L) {
@@ -77,110 +77,110 @@ impl Server {
             let accepted = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    self.tell("accept", &error.to_string());
-                    self.greeter.runtime.sleep(ACCEPT_RETRY).await;
+                    self.log_rejection("accept", &error.to_string());
+                    self.handshaker.runtime.sleep(ACCEPT_RETRY).await;
                     continue;
                 }
             };
             if let Ok(stream) = listener.open(accepted)
-                && self.strangers.get() < STRANGERS_MAX
+                && self.pending_handshakes.get() < HANDSHAKES_MAX
             {
-                self.strangers.set(self.strangers.get() + 1);
-                self.greeter.runtime.spawn(Priority::Ingest, Rc::clone(self).greet(stream));
+                self.pending_handshakes.set(self.pending_handshakes.get() + 1);
+                self.handshaker.runtime.spawn(Priority::Ingest, Rc::clone(self).handshake(stream));
             }
         }
     }
 
     /// Stops accepting connections and signals peers to send no new requests. In-flight requests complete.
     pub fn finish(&self) {
-        self.accepting.take();
-        self.each(server::Server::finish);
+        self.shutdown_sender.take();
+        self.for_each_connection(server::Server::finish);
     }
 
-    fn each(&self, act: impl Fn(&server::Server)) {
-        self.open.borrow_mut().retain(|open| open.strong_count() > 0);
-        let open: Vec<_> = self.open.borrow().iter().filter_map(Weak::upgrade).collect();
-        open.iter().for_each(|server| act(server));
+    fn for_each_connection(&self, action: impl Fn(&server::Server)) {
+        self.connections.borrow_mut().retain(|open| open.strong_count() > 0);
+        let open: Vec<_> = self.connections.borrow().iter().filter_map(Weak::upgrade).collect();
+        open.iter().for_each(|server| action(server));
     }
 
-    fn tell(&self, who: &str, why: &str) {
+    fn log_rejection(&self, peer: &str, reason: &str) {
         // Limit by reason only, because each retry comes from a different port.
-        if self.greeter.access.told.is_new(why, self.greeter.runtime.wall_ns()) {
-            tracing::warn!(peer = who, reason = why, "rejected a connection to the RPC port");
+        if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
+            tracing::warn!(peer = peer, reason = reason, "rejected a connection to the RPC port");
         }
     }
 
-    async fn greet(self: Rc<Self>, stream: BoxStream) {
+    async fn handshake(self: Rc<Self>, stream: BoxStream) {
         let peer = stream.peer();
-        let welcomed = self.greeter.welcome(stream).await;
-        self.strangers.set(self.strangers.get() - 1);
-        match welcomed {
-            Ok((stream, agreed)) => {
-                let served = Rc::clone(&self).serve(stream, NodeId(agreed.peer.node));
-                self.greeter.spawn(agreed.lane, served);
+        let result = self.handshaker.accept(stream).await;
+        self.pending_handshakes.set(self.pending_handshakes.get() - 1);
+        match result {
+            Ok((stream, negotiated)) => {
+                let serving = Rc::clone(&self).serve(stream, NodeId(negotiated.peer.node));
+                self.handshaker.spawn(negotiated.lane, serving);
             }
-            Err(error) => self.tell(&peer.to_string(), &error.to_string()),
+            Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }
     }
 
     async fn serve(self: Rc<Self>, stream: BoxStream, from: NodeId) {
-        let (clock, memory, server) = (self.greeter.clock(), self.memory.clone(), Rc::clone(&self));
-        let serve = move |request| server.answer(from, request);
-        let (connection, moving) = server::Server::new(stream, ROOM, memory, clock, serve);
+        let (clock, memory, server) = (self.handshaker.clock(), self.memory.clone(), Rc::clone(&self));
+        let serve = move |request| server.dispatch(from, request);
+        let (connection, io_task) = server::Server::new(stream, REQUEST_WINDOW, memory, clock, serve);
         let connection = Rc::new(connection);
-        self.open.borrow_mut().push(Rc::downgrade(&connection));
-        if let Err(error) = moving.await {
+        self.connections.borrow_mut().push(Rc::downgrade(&connection));
+        if let Err(error) = io_task.await {
             tracing::debug!(node = from.0, %error, "inbound RPC connection failed");
         }
     }
 
     /// Spawns the handler for a request.
-    fn answer(&self, from: NodeId, request: Request) {
-        let Request { call, body, answer, memory } = request;
-        let Some(call) = Call::from_number(call) else {
-            return answer.pieces().refuse();
+    fn dispatch(&self, from: NodeId, request: Request) {
+        let Request { call, body, responder: answer, memory } = request;
+        let Some(call) = RpcMethod::from_number(call) else {
+            return answer.sender().reject_unsupported();
         };
-        let served = self.service.serve(from, call, body, Box::new(Given(answer.pieces())));
-        let runtime = self.greeter.runtime.clone();
-        self.greeter.runtime.spawn(call.priority(), async move {
-            let served = async {
-                served.await;
+        let handler = self.service.serve(from, call, body, Box::new(StreamResponder(answer.sender())));
+        let runtime = self.handshaker.runtime.clone();
+        self.handshaker.runtime.spawn(call.priority(), async move {
+            let handler = async {
+                handler.await;
                 true
             };
-            let is_whole = match call.is_question() {
+            let is_complete = match call.is_read_only() {
                 true => {
-                    let given_up = answer.given_up();
-                    or(served, async {
-                        given_up.await;
+                    let canceled = answer.canceled();
+                    or(handler, async {
+                        canceled.await;
                         false
                     })
                     .await
                 }
-                false => served.await,
+                false => handler.await,
             };
-            if is_whole {
+            if is_complete {
                 answer.end();
             }
             drop(memory);
             if call.priority() == Priority::Query {
-                runtime.rest();
+                runtime.mark_idle();
             }
         });
     }
 }
 
 /// Adapts a response stream to the interface that a [`Service`] uses.
-struct Given(server::Pieces);
+struct StreamResponder(server::ChunkSender);
 
-impl Answer for Given {
-    fn send(&mut self, piece: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), CallError>> + '_>> {
+impl Responder for StreamResponder {
+    fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
         Box::pin(async move {
-            let gone = || CallError::Unknown("the caller is no longer waiting for the response".to_owned());
-            self.0.send(piece).await.then_some(()).ok_or_else(gone)
+            let gone = || RpcError::Unknown("the caller is no longer waiting for the response".to_owned());
+            self.0.send(chunk).await.then_some(()).ok_or_else(gone)
         })
     }
 
     fn unsupported(&mut self) {
-        self.0.refuse();
+        self.0.reject_unsupported();
     }
 }

@@ -21,35 +21,37 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::Scan;
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
+use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Step, Store, WriteOutcome};
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome, OwnerState};
+use tidemark_meta::{
+    ClusterMeta, Command, MetaError, MetaStore, MetaUpdate, Outcome, OwnerState, ProposalResult,
+};
 use tidemark_net::socket::uring::Accepted;
 use tidemark_query::Reject;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::calls::answer;
+use super::calls::serve_call;
 use super::cancellation::until_cancelled;
 use super::clock::node_of;
-use super::in_flight::{Debts, GapClocks, Lag};
+use super::in_flight::{ClusterProgress, GapClocks, PendingReplication};
 use super::request::{
-    KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats,
+    KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
-use super::scans::next_piece;
-use super::start::{log_field_damages, log_removal_notice};
-use super::{CoreReply, CoreRequest, CoreStats, Cores, Local, Message, PulledScan, ScanPiece};
+use super::scans::next_batch;
+use super::start::{log_field_corruption, log_removal_notice};
+use super::{CoreReply, CoreRequest, CoreStats, Cores, Message, PulledScan, RequestHandler, ScanBatch};
 
 /// Bytes that a compaction processes before it yields.
 const BACKGROUND_STEP_BYTES: u64 = 256 << 10;
 
 /// How long a request for an unknown object may wait for the leader's metadata.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A core counts as busy at this write rate, which fills a file within seconds. The rate is measured over
 /// `BUSY_WINDOW_NS`.
-const BUSY_VALUES: u64 = 500_000;
-const BUSY_OVER_NS: u64 = 400_000_000;
+const BUSY_VALUES_PER_SECOND: u64 = 500_000;
+const BUSY_WINDOW_NS: u64 = 400_000_000;
 
 /// Delay after a failed background step. It lets the disk recover and limits log volume.
 const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
@@ -57,12 +59,12 @@ const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
 /// Operations of the higher layers that other cores can request.
 pub trait NodeServices: 'static {
     /// Adds the higher layers' counters to `stats`.
-    fn count(&self, stats: &mut CoreStats);
+    fn fill_stats(&self, stats: &mut CoreStats);
     /// Returns the queries that are running on this core.
     fn queries(&self) -> Vec<QueryInfo>;
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
-    fn catalogue_changed(&self);
+    fn metadata_changed(&self);
     fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark>;
     /// Resolves when the queries have run. The error message is meant for the client.
     fn run_continuous_queries(
@@ -73,20 +75,20 @@ pub trait NodeServices: 'static {
     ) -> LocalFuture<Result<(), String>>;
     /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
     /// before the restart are still loading.
-    fn hinted(&self) -> Option<Vec<(NodeId, u64)>>;
+    fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;
     /// Returns the gaps known to this core: writes that nodes are missing and that have no hints.
     fn gaps(&self) -> GapClocks;
     /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
     /// success.
-    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
+    fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
     fn count_senders(&self, begin: bool) -> Vec<SenderCount>;
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
-    fn remembered(&self, since_ms: i64) -> Remembered;
+    fn history(&self, since_ms: i64) -> NodeHistory;
     /// Called when another core rejected lines for a database. Does nothing unless this core streams large
     /// request bodies.
     fn watch_rejects(&self, _database: &str) {}
-    fn keep_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
+    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
     fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }
 
@@ -102,13 +104,13 @@ pub(super) async fn drain<D: Disk>(
             Message::Call { request, reply, cancel } => {
                 let server = Rc::clone(&server);
                 runtime.spawn(request.priority(), async move {
-                    answer(server.serve(request), reply, cancel).await;
+                    serve_call(server.serve(request), reply, cancel).await;
                 });
             }
-            Message::Scan { request, is_long, pieces, cancel } => {
+            Message::Scan { request, is_long, batches: pieces, cancel } => {
                 runtime.spawn_query(is_long, server.send_scan(request, pieces, cancel));
             }
-            Message::ScanComes => runtime.stay_awake(),
+            Message::ScanExpected => runtime.stay_awake(),
             Message::Connection(connection) => {
                 let _ = connections.send(connection);
             }
@@ -117,25 +119,25 @@ pub(super) async fn drain<D: Disk>(
 }
 
 /// Interval between progress logs of a long compaction.
-const MERGE_TOLD_EVERY_NS: u64 = 10_000_000_000;
+const COMPACTION_LOG_INTERVAL_NS: u64 = 10_000_000_000;
 
 /// Periodically logs the progress of a long compaction.
 #[derive(Default)]
-struct MergeWatch {
+struct CompactionLogger {
     shard: Option<ShardId>,
-    told_ns: u64,
+    last_logged_ns: u64,
 }
 
-impl MergeWatch {
-    fn look<D: Disk>(&mut self, store: &Store<D>, now_ns: u64) {
-        let progress = store.merge_progress();
+impl CompactionLogger {
+    fn update<D: Disk>(&mut self, store: &Store<D>, now_ns: u64) {
+        let progress = store.compaction_progress();
         let shard = progress.map(|(shard, ..)| shard);
         if shard != self.shard {
-            *self = Self { shard, told_ns: now_ns };
+            *self = Self { shard, last_logged_ns: now_ns };
         } else if let Some((shard, read, total)) = progress
-            && now_ns >= self.told_ns + MERGE_TOLD_EVERY_NS
+            && now_ns >= self.last_logged_ns + COMPACTION_LOG_INTERVAL_NS
         {
-            self.told_ns = now_ns;
+            self.last_logged_ns = now_ns;
             let percent = read * 100 / total.max(1);
             tracing::info!(shard = shard.0, percent, bytes_read = read, bytes_total = total, "compacting");
         }
@@ -144,17 +146,17 @@ impl MergeWatch {
 
 /// Runs background steps one at a time until the store closes.
 pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
-    let mut watch = MergeWatch::default();
+    let mut logger = CompactionLogger::default();
     loop {
-        log_field_damages(&store);
+        log_field_corruption(&store);
         store.take_removal_notices().into_iter().for_each(log_removal_notice);
-        while let Some(error) = store.take_scrub_damage() {
+        while let Some(error) = store.take_scrub_error() {
             tracing::error!(%error, "scrub found corruption");
         }
         let now_ns = runtime.monotonic_ns();
         match store.background_step(now_ns, BACKGROUND_STEP_BYTES).await {
             Ok(Step::More) => {
-                watch.look(&store, now_ns);
+                logger.update(&store, now_ns);
                 futures_lite::future::yield_now().await;
             }
             Ok(Step::IdleUntil(until_ns)) => {
@@ -172,28 +174,28 @@ pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
 
 /// Makes all cores read-only once this core's store fails, because they share the disk and depend on each
 /// other's writes.
-pub(super) async fn spread_refusal<D: Disk>(store: Store<D>, cores: Cores) {
-    let reason = store.refused().await;
+pub(super) async fn propagate_read_only<D: Disk>(store: Store<D>, cores: Cores) {
+    let reason = store.wait_until_read_only().await;
     tracing::error!(%reason, core = cores.this(), "read-only now; restart to accept writes again");
-    cores.ask_others(|| CoreRequest::Refuse(reason.clone())).await;
+    cores.broadcast(|| CoreRequest::SetReadOnly(reason.clone())).await;
 }
 
 /// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its
 /// own task on core 0, so that a cancelled caller cannot interrupt it.
-pub(super) async fn follow_catalogue<D: Disk>(server: Rc<Server<D>>, applied: flume::Receiver<Applied>) {
-    while let Ok(Applied { mut data, mut dropped_shards }) = applied.recv_async().await {
+pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, applied: flume::Receiver<MetaUpdate>) {
+    while let Ok(MetaUpdate { mut data, mut dropped_shards }) = applied.recv_async().await {
         for newer in applied.drain() {
             data = newer.data;
             dropped_shards.extend(newer.dropped_shards);
         }
         let before = server.cores.view().current();
         if data.nodes.len() > 1 {
-            dropped_shards.extend(before.shards_left_in(&data, NodeId(server.cores.node())));
+            dropped_shards.extend(before.shards_moved_away_in(&data, NodeId(server.cores.node())));
         }
         server.install(data).await;
         if !dropped_shards.is_empty() {
-            let gone = dropped_shards.into_iter().map(|(group, shard)| ShardRef { shard, group });
-            server.remove(gone.collect());
+            let dropped = dropped_shards.into_iter().map(|(group, shard)| ShardRef { shard, group });
+            server.spawn_drop_shards(dropped.collect());
         }
     }
 }
@@ -205,21 +207,21 @@ pub struct Server<D: Disk> {
     /// Set only on core 0.
     meta: Option<MetaStore>,
     services: Rc<dyn NodeServices>,
-    contents: RefCell<digest::Contents>,
+    digests: RefCell<digest::Digests>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
-    written: Cell<(u64, u64, bool)>,
+    write_rate_sample: Cell<(u64, u64, bool)>,
     /// See [`PendingReplication::received`].
-    taken: RefCell<BTreeMap<NodeId, u64>>,
+    received: RefCell<BTreeMap<NodeId, u64>>,
 }
 
-impl<D: Disk> Local for Rc<Server<D>> {
+impl<D: Disk> RequestHandler for Rc<Server<D>> {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
         self.store.field_types()
     }
 
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply> {
         let server = Rc::clone(self);
-        Box::pin(async move { server.answer(request).await })
+        Box::pin(async move { server.handle(request).await })
     }
 
     fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>> {
@@ -230,13 +232,13 @@ impl<D: Disk> Local for Rc<Server<D>> {
     fn send_scan(
         &self,
         request: ScanRequest,
-        pieces: flume::Sender<Result<ScanPiece>>,
+        batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()> {
         let server = Rc::clone(self);
         Box::pin(async move {
             // Stops as soon as the caller drops its stream.
-            until_cancelled(server.send_pieces(request, pieces), cancel).await;
+            until_cancelled(server.send_batches(request, batches), cancel).await;
         })
     }
 }
@@ -248,29 +250,29 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        let (contents, written, taken) = Default::default();
-        Self { store, cores, meta, services, contents, written, taken }
+        let (digests, write_rate_sample, received) = Default::default();
+        Self { store, cores, meta, services, digests, write_rate_sample, received }
     }
 
     async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
-        self.answer(request).await
+        self.handle(request).await
     }
 
-    async fn answer(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
-        let reply = self.reply_to(request).await;
+    async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+        let reply = self.dispatch(request).await;
         // Publish before replying, so that a caller that sees the reply also sees the new counter.
-        self.cores.note_schema_changes(self.store.schema_changes());
+        self.cores.publish_schema_changes(self.store.schema_changes());
         reply
     }
 
-    async fn reply_to(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+    async fn dispatch(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         match request {
             CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
-            CoreRequest::RegisterFields { group, asked } => {
-                CoreReply::Fields(self.store.register_fields(group, asked).await)
+            CoreRequest::RegisterFields { group, requested } => {
+                CoreReply::Fields(self.store.register_fields(group, requested).await)
             }
-            CoreRequest::KnownFields { group, asked } => {
-                CoreReply::Fields(self.store.known_fields(group, asked).await)
+            CoreRequest::KnownFields { group, requested } => {
+                CoreReply::Fields(self.store.known_fields(group, requested).await)
             }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
@@ -281,27 +283,29 @@ impl<D: Disk> Server<D> {
             CoreRequest::Propose(command) => CoreReply::Proposed(self.propose(command).await),
             CoreRequest::Leader => {
                 let this = NodeId(self.cores.node());
-                CoreReply::Leader(self.meta.as_ref().and_then(|meta| meta.leading_node(this)))
+                CoreReply::Leader(self.meta.as_ref().and_then(|meta| meta.leader_node(this)))
             }
             CoreRequest::CatchUp => {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::Install(data) => {
-                self.take_over(data);
+            CoreRequest::InstallMetadata(data) => {
+                self.install_local(data);
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::Debts => CoreReply::Debts(self.debts()),
-            CoreRequest::HandOn { from, since } => CoreReply::HandedOn(self.hand_on(from, since).await),
-            CoreRequest::Follow(lag) => {
-                self.store.set_mark(lag.mark);
-                self.store.keep_since(self.cores.version().0, lag.settled);
-                self.give_up_damaged(&lag);
-                self.cores.set_lag(lag);
+            CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
+            CoreRequest::ReReplicate { from, since } => {
+                CoreReply::ReReplicated(self.re_replicate(from, since).await)
+            }
+            CoreRequest::UpdateProgress(progress) => {
+                self.store.set_watermark(progress.watermark);
+                self.store.retain_wal_since(self.cores.version().0, progress.settled);
+                self.drop_corrupt_replicas(&progress);
+                self.cores.set_cluster_progress(progress);
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::Refuse(reason) => {
-                self.store.refuse(&reason);
+            CoreRequest::SetReadOnly(reason) => {
+                self.store.set_read_only(&reason);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::Adopt(entries) => CoreReply::Done(self.store.adopt(entries).await),
@@ -310,9 +314,9 @@ impl<D: Disk> Server<D> {
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
             CoreRequest::KillQuery { id } => CoreReply::Killed(self.services.kill_query(id)),
             CoreRequest::ExchangeLate(watches) => CoreReply::Late(self.services.exchange_late(watches)),
-            CoreRequest::RunContinuousQueries { database, name, time } => {
-                CoreReply::Ran(self.services.run_continuous_queries(database, name, time).await)
-            }
+            CoreRequest::RunContinuousQueries { database, name, time } => CoreReply::ContinuousQueriesRun(
+                self.services.run_continuous_queries(database, name, time).await,
+            ),
             CoreRequest::CountSenders(begin) => CoreReply::Senders(self.services.count_senders(begin)),
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
             CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
@@ -320,13 +324,13 @@ impl<D: Disk> Server<D> {
                 self.services.watch_rejects(&database);
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::KeepRejects(rejects) => {
-                self.services.keep_rejects(rejects);
+            CoreRequest::StoreRejects(rejects) => {
+                self.services.store_rejects(rejects);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::Rejects { database } => CoreReply::Rejects(self.services.rejects(database).await),
-            CoreRequest::Remembered { since_ms } => {
-                CoreReply::Remembered(Box::new(self.services.remembered(since_ms)))
+            CoreRequest::History { since_ms } => {
+                CoreReply::History(Box::new(self.services.history(since_ms)))
             }
             CoreRequest::File(request) => CoreReply::File(self.file(request).await),
             CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
@@ -340,7 +344,7 @@ impl<D: Disk> Server<D> {
     async fn write(&self, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         for write in &writes {
             let version = write.batch.version();
-            self.taken
+            self.received
                 .borrow_mut()
                 .entry(node_of(version))
                 .and_modify(|clock| *clock = version.0.max(*clock))
@@ -350,13 +354,13 @@ impl<D: Disk> Server<D> {
             if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
                 continue;
             }
-            for asked in unknown {
-                self.register_fields(write.group, &asked).await?;
+            for requested in unknown {
+                self.register_fields(write.group, &requested).await?;
             }
         }
         // If the write pool is full, wait up to the write timeout for snapshots to free memory. After that,
         // the store rejects the write.
-        self.cores.runtime().timeout(self.cores.0.write_timeout, self.store.write_room(&writes)).await;
+        self.cores.runtime().timeout(self.cores.0.write_timeout, self.store.wait_for_capacity(&writes)).await;
         self.store.write(writes, self.now_ns()).await
     }
 
@@ -365,12 +369,13 @@ impl<D: Disk> Server<D> {
     async fn register_fields(
         &self,
         group: ShardGroupId,
-        asked: &[FieldDefinition],
+        requested: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>> {
-        let held =
-            look_up(&self.store.field_types(), || self.cores.register_fields(group, asked.to_vec())).await?;
-        self.store.learn_fields(group, &held);
-        Ok(held)
+        let registered =
+            look_up(&self.store.field_types(), || self.cores.register_fields(group, requested.to_vec()))
+                .await?;
+        self.store.learn_fields(group, &registered);
+        Ok(registered)
     }
 
     async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {
@@ -386,16 +391,16 @@ impl<D: Disk> Server<D> {
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         let unavailable = |error: Error| MetaError::Unavailable(error.to_string());
         let meta = self.meta.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
-        if let Some(refusal) = self.store.refusal() {
-            return Err(unavailable(refusal));
+        if let Some(error) = self.store.read_only_error() {
+            return Err(unavailable(error));
         }
-        let Decision { outcome, index } = meta.propose(command).await;
-        if let Some(refusal @ Error::ReadOnly { .. }) = meta.refusal() {
-            self.store.refuse(&refusal);
+        let ProposalResult { outcome, index } = meta.propose(command).await;
+        if let Some(error @ Error::ReadOnly { .. }) = meta.fatal_error() {
+            self.store.set_read_only(&error);
         }
-        self.cores.view().reached(index).await;
+        self.cores.view().wait_for_index(index).await;
         if outcome.is_ok() && !meta.is_alone() {
-            meta.spread(index, self.cores.lag().known_index).await;
+            meta.wait_applied(index, self.cores.cluster_progress().known_index).await;
         }
         outcome
     }
@@ -403,55 +408,56 @@ impl<D: Disk> Server<D> {
     async fn catch_up(&self) {
         let Some(meta) = &self.meta else { return };
         let caught_up = async {
-            if let Some(index) = meta.present_index(CATCH_UP_MAX).await {
-                self.cores.view().reached(index).await;
+            if let Some(index) = meta.read_index(CATCH_UP_TIMEOUT).await {
+                self.cores.view().wait_for_index(index).await;
             }
         };
-        self.cores.runtime().timeout(CATCH_UP_MAX, caught_up).await;
+        self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
 
     /// Installs newer metadata on all cores. This core goes last, so that every core has any version visible
     /// here.
-    async fn install(&self, data: Arc<Data>) {
-        self.cores.ask_others(|| CoreRequest::Install(Arc::clone(&data))).await;
-        self.take_over(data);
+    async fn install(&self, data: Arc<ClusterMeta>) {
+        self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&data))).await;
+        self.install_local(data);
     }
 
     /// Installs newer metadata on this core.
-    fn take_over(&self, data: Arc<Data>) {
+    fn install_local(&self, data: Arc<ClusterMeta>) {
         if data.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
             // Other nodes can now send writes, and some may arrive out of order.
-            self.store.set_mark(0);
+            self.store.set_watermark(0);
         }
-        self.follow_owners(&data);
+        self.update_joining_shards(&data);
         self.cores.view().install(data);
-        self.services.catalogue_changed();
+        self.services.metadata_changed();
     }
 
-    fn debts(&self) -> Option<Debts> {
-        let (clock, owed) = (self.cores.version().0, self.cores.under_way().oldest());
-        let settled = owed.values().copied().fold(clock, u64::min);
-        let (taken, gaps) = (self.taken.borrow().clone(), self.services.gaps());
-        let mut debts = Debts { clock, settled, owed, taken, gaps, is_busy: self.is_busy() };
-        for (node, clock) in self.services.hinted()? {
-            debts.owe(node, clock);
+    fn pending_replication(&self) -> Option<PendingReplication> {
+        let (clock, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
+        let settled = oldest_pending.values().copied().fold(clock, u64::min);
+        let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
+        let mut pending =
+            PendingReplication { clock, settled, oldest_pending, received, gaps, is_busy: self.is_busy() };
+        for (node, clock) in self.services.oldest_hints()? {
+            pending.add_pending(node, clock);
         }
-        Some(debts)
+        Some(pending)
     }
 
     fn is_busy(&self) -> bool {
         let (now_ns, values) = (self.now_ns(), self.store.values_written());
-        let (since_ns, before, _) = self.written.get();
-        if now_ns >= since_ns + BUSY_OVER_NS {
-            let is_busy =
-                (values - before).saturating_mul(1_000_000_000) / (now_ns - since_ns) >= BUSY_VALUES;
-            self.written.set((now_ns, values, is_busy));
+        let (since_ns, before, _) = self.write_rate_sample.get();
+        if now_ns >= since_ns + BUSY_WINDOW_NS {
+            let is_busy = (values - before).saturating_mul(1_000_000_000) / (now_ns - since_ns)
+                >= BUSY_VALUES_PER_SECOND;
+            self.write_rate_sample.set((now_ns, values, is_busy));
         }
-        self.written.get().2
+        self.write_rate_sample.get().2
     }
 
     /// Passes the store the shards that this node is joining and whose older rows it does not have yet.
-    pub(super) fn follow_owners(&self, data: &Data) {
+    pub(super) fn update_joining_shards(&self, data: &ClusterMeta) {
         let joining = data.shards_of(NodeId(self.cores.node()));
         let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
         let joining = joining.map(|(_, shard, _)| shard.id).collect();
@@ -460,13 +466,14 @@ impl<D: Disk> Server<D> {
 
     /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
     /// that the shard is copied again.
-    fn give_up_damaged(&self, lag: &Lag) {
+    fn drop_corrupt_replicas(&self, progress: &ClusterProgress) {
         let (data, this) = (self.cores.view().current(), NodeId(self.cores.node()));
-        let is_silent = |node: NodeId| lag.silent.iter().any(|(silent, _)| *silent == node);
-        for ShardRef { shard, group } in self.store.take_damaged() {
+        let is_unreachable =
+            |node: NodeId| progress.unreachable.iter().any(|(unreachable, _)| *unreachable == node);
+        for ShardRef { shard, group } in self.store.take_corrupt_shards() {
             let info = data.live_group(group).and_then(|group| group.shard(shard));
             let mut others = info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != this);
-            if !others.any(|node| !lag.is_behind(node) && !is_silent(node)) {
+            if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
                 continue;
             }
             tracing::warn!(
@@ -476,26 +483,26 @@ impl<D: Disk> Server<D> {
             let cores = self.cores.clone();
             self.cores.runtime().spawn(Priority::Background, async move {
                 // If this fails, the next read of the corrupt data triggers a retry.
-                let _ = cores.propose(Command::GiveUpCopy { group, shard, node: this }).await;
+                let _ = cores.propose(Command::DropReplica { group, shard, node: this }).await;
             });
         }
     }
 
-    async fn hand_on(&self, from: NodeId, since: u64) -> Result<u64> {
-        let (mut recent, mut count) = (self.store.recent(since).await?, 0);
+    async fn re_replicate(&self, from: NodeId, since: u64) -> Result<u64> {
+        let (mut recent, mut count) = (self.store.wal_tail(since).await?, 0);
         while let Some(writes) = recent.next(|version| version.0 >= since && node_of(version) == from).await?
         {
             count += writes.len() as u64;
-            self.services.keep_for_others(writes).await?;
+            self.services.hint_other_owners(writes).await?;
         }
         Ok(count)
     }
 
-    fn remove(&self, gone: Vec<ShardRef>) {
+    fn spawn_drop_shards(&self, dropped: Vec<ShardRef>) {
         for core in 0..self.cores.count() {
-            let (cores, gone) = (self.cores.clone(), gone.clone());
+            let (cores, dropped) = (self.cores.clone(), dropped.clone());
             self.cores.runtime().spawn(Priority::Background, async move {
-                if let Err(error) = cores.ask(core, CoreRequest::DropShards(gone)).await {
+                if let Err(error) = cores.execute(core, CoreRequest::DropShards(dropped)).await {
                     tracing::warn!(%error, core, "failed to remove dropped shards; startup will retry");
                 }
             });
@@ -509,14 +516,14 @@ impl<D: Disk> Server<D> {
             store: self.store.stats(),
             ..CoreStats::default()
         };
-        self.services.count(&mut stats);
+        self.services.fill_stats(&mut stats);
         stats
     }
 
-    async fn catalog(&self, request: CatalogRequest) -> Result<CatalogReply> {
+    async fn catalog(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
         let views = self.store.views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
-        tidemark_engine::scan::catalog(views, &request, Some(reservation)).await
+        tidemark_engine::scan::query_schema(views, &request, Some(reservation)).await
     }
 
     async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn PulledScan>> {
@@ -526,25 +533,29 @@ impl<D: Disk> Server<D> {
     }
 
     /// Runs a scan and sends its chunks in batches, followed by the error if it fails.
-    async fn send_pieces(&self, request: ScanRequest, pieces: flume::Sender<Result<ScanPiece>>) {
-        let failed = match self.scan_into(request, &pieces).await {
+    async fn send_batches(&self, request: ScanRequest, batches: flume::Sender<Result<ScanBatch>>) {
+        let failure = match self.scan_into(request, &batches).await {
             Ok(()) => return,
             Err(error) => error,
         };
-        let _ = pieces.send_async(Err(failed)).await;
+        let _ = batches.send_async(Err(failure)).await;
     }
 
-    async fn scan_into(&self, request: ScanRequest, pieces: &flume::Sender<Result<ScanPiece>>) -> Result<()> {
+    async fn scan_into(
+        &self,
+        request: ScanRequest,
+        batches: &flume::Sender<Result<ScanBatch>>,
+    ) -> Result<()> {
         let mut scan = self.open_scan(request).await?;
         loop {
-            let piece = next_piece(&mut *scan).await?;
-            if piece.is_last {
+            let batch = next_batch(&mut *scan).await?;
+            if batch.is_last {
                 // Free the scan's memory before the consumer receives the last chunk.
                 drop(scan);
-                let _ = pieces.send_async(Ok(piece)).await;
+                let _ = batches.send_async(Ok(batch)).await;
                 return Ok(());
             }
-            if pieces.send_async(Ok(piece)).await.is_err() {
+            if batches.send_async(Ok(batch)).await.is_err() {
                 return Ok(());
             }
         }

@@ -5,31 +5,31 @@ use std::rc::Rc;
 use http::Response;
 use serde_json::{Map, Value, json};
 use tidemark_meta::UserInfo;
-use tidemark_net::http1::{Answer, RequestBody};
+use tidemark_net::http1::{RequestBody, ResponseBody};
 
 use super::super::reply::{self, JSON};
 use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::node_status::Topic;
 
-pub const FOLDER: &str = "/ui/api/";
+pub const PATH_PREFIX: &str = "/ui/api/";
 
 impl Http {
     pub(in crate::http) async fn console_api(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
-        let name = head.parts.uri.path().strip_prefix(FOLDER).unwrap_or_default();
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let name = head.parts.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
         let user = self.authenticate(head).await?;
         let topic = match name {
-            "me" => return Ok(reply::whole(200, JSON, self.me(user.as_ref()).to_string())),
+            "me" => return Ok(reply::with_body(200, JSON, self.session_info(user.as_ref()).to_string())),
             "parse" if self.config.http.auth_enabled && user.is_none() => {
                 return Err(ApiError::forbidden("create admin user first or disable authentication"));
             }
             "parse" => {
                 let description = self.describe_query(head, body).await?;
-                return Ok(reply::whole(200, JSON, json!(description).to_string()));
+                return Ok(reply::with_body(200, JSON, json!(description).to_string()));
             }
             "health" => {
                 let since_ms = head.parameters.get("since").parse().unwrap_or_default();
@@ -42,23 +42,23 @@ impl Http {
         };
         self.authorize_topic(topic, user.as_ref())?;
         let data = self.cores.view().current();
-        Ok(reply::whole(200, JSON, self.executor.reports().of_all_nodes(&data, topic).await))
+        Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&data, topic).await))
     }
 
     /// Allows every user to read node health, like `/metrics`. Other topics reveal queries and require an
     /// administrator.
     fn authorize_topic(&self, topic: Topic, user: Option<&UserInfo>) -> Result<(), ApiError> {
-        let may = match user {
+        let is_allowed = match user {
             None => !self.config.http.auth_enabled,
             Some(user) => user.admin || matches!(topic, Topic::Health { .. }),
         };
-        if may { Ok(()) } else { Err(ApiError::forbidden("error authorizing admin access")) }
+        if is_allowed { Ok(()) } else { Err(ApiError::forbidden("error authorizing admin access")) }
     }
 
     /// Describes the current user and the features available to them.
-    fn me(&self, user: Option<&UserInfo>) -> Value {
+    fn session_info(&self, user: Option<&UserInfo>) -> Value {
         let data = self.cores.view().current();
-        let has_users = self.config.http.auth_enabled;
+        let auth_enabled = self.config.http.auth_enabled;
         let privileges = user.map(|user| user.privileges.as_slice()).unwrap_or_default();
         let databases: Map<String, Value> = privileges
             .iter()
@@ -66,11 +66,11 @@ impl Http {
             .collect();
         json!({
             "user": user.map(|user| &user.name),
-            "admin": user.map_or(!has_users, |user| user.admin),
+            "admin": user.map_or(!auth_enabled, |user| user.admin),
             "databases": databases,
-            "users": has_users,
+            "users": auth_enabled,
             // Nothing else is allowed until an administrator exists.
-            "wantsAdmin": has_users && !data.has_admin(),
+            "wantsAdmin": auth_enabled && !data.has_admin(),
             "readOnly": self.config.http.console_read_only,
             "version": env!("CARGO_PKG_VERSION"),
             "nodes": data.nodes.len(),

@@ -9,15 +9,15 @@ mod parse;
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Response, StatusCode};
-use tidemark_net::http1::Answer;
+use tidemark_net::http1::ResponseBody;
 
 use super::{Head, Http, reply};
 use crate::error::ApiError;
 
 /// The URL prefix of the console.
-pub const FOLDER: &str = "/ui/";
+pub const PATH_PREFIX: &str = "/ui/";
 
-pub use api::FOLDER as API;
+pub use api::PATH_PREFIX as API;
 
 /// The Content Security Policy. It allows only the console's own files and connections to this server.
 const POLICY: HeaderValue = HeaderValue::from_static(
@@ -30,7 +30,7 @@ struct File {
     content_type: &'static str,
     plain: &'static [u8],
     gzip: &'static [u8],
-    tag: &'static str,
+    etag: &'static str,
 }
 
 macro_rules! file {
@@ -40,7 +40,7 @@ macro_rules! file {
             content_type: $content_type,
             plain: include_bytes!(concat!("dist/", $name)),
             gzip: include_bytes!(concat!(env!("OUT_DIR"), "/", $name, ".gz")),
-            tag: include_str!(concat!(env!("OUT_DIR"), "/", $name, ".etag")),
+            etag: include_str!(concat!(env!("OUT_DIR"), "/", $name, ".etag")),
         }
     };
 }
@@ -62,7 +62,7 @@ pub fn serves(path: &str, headers: &HeaderMap) -> bool {
         let value = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         value.is_some_and(|value| value.contains(kind))
     };
-    path.starts_with(FOLDER) || path == "/ui" || (path == "/" && accepts("text/html"))
+    path.starts_with(PATH_PREFIX) || path == "/ui" || (path == "/" && accepts("text/html"))
 }
 
 /// Returns the methods that a path of the console accepts. A query is posted, because it may hold a password.
@@ -74,43 +74,47 @@ pub fn methods(path: &str) -> &'static [Method] {
 }
 
 impl Http {
-    pub(crate) fn console_file(&self, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) fn console_file(&self, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         let path = head.parts.uri.path();
-        let Some(name) = path.strip_prefix(FOLDER) else {
+        let Some(name) = path.strip_prefix(PATH_PREFIX) else {
             // The redirect is relative because a proxy may have added a path prefix.
-            return Ok(moved("ui/"));
+            return Ok(redirect("ui/"));
         };
         let file = FILES.iter().find(|file| file.name == name).or((name.is_empty()).then_some(&FILES[0]));
         let file = file.ok_or_else(|| ApiError::not_found(format!("unknown console file: {name}")))?;
-        Ok(answer(file, &head.parts.headers))
+        Ok(file_response(file, &head.parts.headers))
     }
 }
 
-fn moved(to: &'static str) -> Response<Answer> {
-    let mut reply = reply::whole(302, reply::TEXT, "");
+fn redirect(to: &'static str) -> Response<ResponseBody> {
+    let mut reply = reply::with_body(302, reply::TEXT, "");
     reply.headers_mut().insert(header::LOCATION, HeaderValue::from_static(to));
     reply
 }
 
-fn answer(file: &File, asked: &HeaderMap) -> Response<Answer> {
+fn file_response(file: &File, request_headers: &HeaderMap) -> Response<ResponseBody> {
     let has = |name, word: &str| {
-        asked.get(name).and_then(|value| value.to_str().ok()).is_some_and(|value| value.contains(word))
+        request_headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .is_some_and(|value| value.contains(word))
     };
-    let (is_known, takes_gzip) = (has(header::IF_NONE_MATCH, file.tag), has(header::ACCEPT_ENCODING, "gzip"));
-    let mut reply = if is_known {
-        let mut reply = Response::new(Answer::empty());
+    let (is_cached, accepts_gzip) =
+        (has(header::IF_NONE_MATCH, file.etag), has(header::ACCEPT_ENCODING, "gzip"));
+    let mut reply = if is_cached {
+        let mut reply = Response::new(ResponseBody::empty());
         *reply.status_mut() = StatusCode::NOT_MODIFIED;
         reply
     } else {
         let content_type = HeaderValue::from_static(file.content_type);
-        reply::whole(200, content_type, if takes_gzip { file.gzip } else { file.plain })
+        reply::with_body(200, content_type, if accepts_gzip { file.gzip } else { file.plain })
     };
     let headers = reply.headers_mut();
-    if takes_gzip && !is_known {
+    if accepts_gzip && !is_cached {
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     for (name, value) in [
-        (header::ETAG, file.tag),
+        (header::ETAG, file.etag),
         (header::VARY, "Accept-Encoding"),
         (header::CACHE_CONTROL, "no-cache"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -131,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_is_the_consoles_for_browsers_only() {
+    fn root_path_is_served_only_to_browsers() {
         let browser = headers(&[(header::ACCEPT, "text/html,application/xhtml+xml,*/*;q=0.8")]);
         assert!(serves("/", &browser) && serves("/ui", &browser) && serves("/ui/app.js", &HeaderMap::new()));
         assert!(!serves("/", &HeaderMap::new()) && !serves("/", &headers(&[(header::ACCEPT, "*/*")])));
@@ -139,16 +143,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_sent_as_the_browser_takes_it_and_once_only() {
-        let plain = answer(&FILES[0], &HeaderMap::new());
+    fn files_honor_accept_encoding_and_etag() {
+        let plain = file_response(&FILES[0], &HeaderMap::new());
         assert!(!plain.headers().contains_key(header::CONTENT_ENCODING));
         assert_eq!(plain.headers()[header::CONTENT_SECURITY_POLICY], POLICY);
-        let gzip = answer(&FILES[0], &headers(&[(header::ACCEPT_ENCODING, "gzip, br")]));
+        let gzip = file_response(&FILES[0], &headers(&[(header::ACCEPT_ENCODING, "gzip, br")]));
         assert_eq!(gzip.headers()[header::CONTENT_ENCODING], "gzip");
         let tag = gzip.headers()[header::ETAG].to_str().unwrap();
-        let known = answer(&FILES[0], &headers(&[(header::IF_NONE_MATCH, tag)]));
+        let cached = file_response(&FILES[0], &headers(&[(header::IF_NONE_MATCH, tag)]));
         assert_eq!(
-            (known.status(), &known.headers()[header::ETAG]),
+            (cached.status(), &cached.headers()[header::ETAG]),
             (StatusCode::NOT_MODIFIED, &gzip.headers()[header::ETAG])
         );
         assert!(FILES.iter().all(|file| file.gzip.len() < file.plain.len()));

@@ -7,12 +7,12 @@ use serde::Serialize;
 use tidemark_influxql::time_zone::Zone;
 use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
 use tidemark_net::http1::RequestBody;
-use tidemark_query::plan::condition::{self, Bounds, Clock};
+use tidemark_query::plan::condition::{self, Bounds, TimeContext};
 
-use super::super::query::{PARSED_HERE_MAX, bound};
+use super::super::query::{INLINE_PARSE_BYTES_MAX, parse_bound_parameters};
 use super::super::{Head, Http};
 use crate::error::ApiError;
-use crate::statement::executor::{has_secret, is_change};
+use crate::statement::executor::{has_secret, is_mutation};
 
 /// What running a statement does, in increasing order of risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -47,11 +47,11 @@ impl Http {
     ) -> Result<Description, ApiError> {
         let form = self.form(head, body).await?.unwrap_or_default();
         let text = form.get("q").trim_start_matches('\u{feff}').trim().to_owned();
-        let parameters = bound(form.get("params"))
+        let parameters = parse_bound_parameters(form.get("params"))
             .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
         let runtime = self.cores.runtime();
         let now = runtime.wall_ns();
-        let description = if text.len() <= PARSED_HERE_MAX {
+        let description = if text.len() <= INLINE_PARSE_BYTES_MAX {
             describe(&text, &parameters, now)
         } else {
             let description = runtime.offload(move || describe(&text, &parameters, now)).await;
@@ -84,7 +84,7 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description
 fn effect(statement: &Statement) -> Effect {
     use Statement::*;
     match statement {
-        _ if !is_change(statement) => Effect::Read,
+        _ if !is_mutation(statement) => Effect::Read,
         Select(_)
         | CreateDatabase(_)
         | CreateRetentionPolicy(_)
@@ -112,7 +112,7 @@ fn time_range(select: &SelectStatement, now: i64) -> Bounds {
     if select.limit > 0 {
         return Bounds::default();
     }
-    let clock = Clock { now, zone: select.time_zone.as_deref().and_then(Zone::named) };
+    let clock = TimeContext { now, zone: select.time_zone.as_deref().and_then(Zone::from_name) };
     let own = condition::split(select.condition.as_deref(), clock).map(|(_, own)| own).unwrap_or_default();
     let sources = union(select.sources.iter().map(|source| match source {
         Source::Measurement(_) => Bounds::default(),

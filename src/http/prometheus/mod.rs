@@ -14,10 +14,10 @@ use http::Response;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use prost::Message;
 use tidemark_engine::model::Value;
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::*;
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_net::http1::{Answer, RequestBody};
+use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_net::pool::Reservation;
 use tidemark_query::error::{QueryError, Result as QueryResult};
 use tidemark_query::result::{Cell, ResultSink, Series};
@@ -28,7 +28,7 @@ use super::{Head, Http, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
 use crate::error::ApiError;
-use crate::statement::executor::Asked;
+use crate::statement::executor::RequestContext;
 use crate::write::{WriteError, WriteRequest, Written};
 use message::{Label, LabelMatcher, MatcherKind, Query, ReadRequest, ReadResponse, Sample, TimeSeries};
 
@@ -41,7 +41,7 @@ const NO_NAME: &str = "prom_metric_not_specified";
 const FIELD: &[u8] = b"value";
 
 /// Approximate size of the batches in which samples are written.
-const PIECE_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Estimated time to convert one series and its samples, in nanoseconds.
 const SERIES_NS: u64 = 1_000;
@@ -60,8 +60,8 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
-        let _place = self.throttle.enter(self.cores.runtime()).await?;
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let _permit = self.throttle.acquire(self.cores.runtime()).await?;
         let counters = self.cores.counters();
         counters::add(&counters.prometheus_writes, 1);
         let user = self.authenticate(head).await?;
@@ -71,11 +71,11 @@ impl Http {
             retention_policy: head.parameters.get("rp"),
             precision: Precision::Nanosecond,
         };
-        let consistency = self.authorized_target(head, &target, user).await?;
-        let (bytes, _room) = self.snappy_body(head, body).await?;
+        let consistency = self.authorize_target(head, &target, user).await?;
+        let (bytes, _reservation) = self.snappy_body(head, body).await?;
         let message = message::WriteRequest::decode(bytes).map_err(bad_message)?;
-        let request = self.request(&target, consistency, head);
-        self.count(self.write_series(head, &request, &message.timeseries).await)?;
+        let request = self.write_request(&target, consistency, head);
+        self.record_write_result(self.write_series(head, &request, &message.timeseries).await)?;
         Ok(reply::no_content())
     }
 
@@ -86,8 +86,9 @@ impl Http {
         request: &WriteRequest<'_>,
         all: &[TimeSeries],
     ) -> Result<Written, WriteError> {
-        let (mut sum, mut points, pace) = (Sum::default(), Points::new(request.validate_keys), Pace::new());
-        let mut left_out = 0;
+        let (mut totals, mut points, budget) =
+            (WriteTotals::default(), Points::new(request.validate_keys), YieldBudget::new());
+        let mut dropped = 0;
         for series in all {
             let at = points.series(name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
             for sample in &series.samples {
@@ -95,29 +96,29 @@ impl Http {
                     let timestamp = sample.timestamp.saturating_mul(1_000_000);
                     points.add(at, timestamp, [(FIELD, Value::Float(sample.value))]);
                 } else {
-                    left_out += 1;
+                    dropped += 1;
                 }
             }
-            left_out += series.histograms.len() as u64;
-            if points.bytes() >= PIECE_BYTES {
-                let piece = std::mem::replace(&mut points, Points::new(request.validate_keys));
-                sum.add(self.write_piece(head, request, piece).await);
+            dropped += series.histograms.len() as u64;
+            if points.bytes() >= BATCH_BYTES {
+                let batch = std::mem::replace(&mut points, Points::new(request.validate_keys));
+                totals.add(self.write_batch(head, request, batch).await);
             }
-            pace.spent(SERIES_NS).await;
+            budget.consume(SERIES_NS).await;
         }
-        counters::add(&self.cores.counters().prometheus_samples_left_out, left_out);
-        sum.add(self.write_piece(head, request, points).await);
-        sum.all()
+        counters::add(&self.cores.counters().prometheus_samples_left_out, dropped);
+        totals.add(self.write_batch(head, request, points).await);
+        totals.into_result()
     }
 
-    async fn write_piece(
+    async fn write_batch(
         &self,
         head: &Head,
         request: &WriteRequest<'_>,
         points: Points,
     ) -> Result<Written, WriteError> {
         let written = self.writer.write_points(request, &points).await;
-        self.writer.rejects.note_points(request, &written, points, || senders(head));
+        self.writer.rejects.record_points(request, &written, points, || senders(head));
         written
     }
 
@@ -126,17 +127,17 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Response<Answer>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         counters::add(&self.cores.counters().prometheus_reads, 1);
         let user = match self.config.http.auth_enabled {
             false => None,
             true => self.authenticate(head).await?,
         };
         let cancellation = body.cancellation();
-        let (bytes, room) = self.snappy_body(head, body).await?;
+        let (bytes, reservation) = self.snappy_body(head, body).await?;
         cancellation.allow();
         let request = ReadRequest::decode(bytes).map_err(bad_message)?;
-        drop(room);
+        drop(reservation);
         let [query] = request.queries.as_slice() else {
             return Err(ApiError::bad_request(
                 "Prometheus read endpoint currently only supports one query at a time",
@@ -144,31 +145,31 @@ impl Http {
         };
         let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
         let (statement, names) = select(query, database, policy).map_err(ApiError::bad_request)?;
-        let asked = Asked { database: database.to_owned(), user, ..Asked::default() };
-        let statement = asked.resolve(statement);
+        let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
+        let statement = context.resolve(statement);
         if self.config.http.auth_enabled {
             let data = self.cores.view().current();
-            privilege::authorize(std::slice::from_ref(&statement), asked.user.as_ref(), &data)
-                .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
+            privilege::authorize(std::slice::from_ref(&statement), context.user.as_ref(), &data)
+                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
-        let mut sink = SeriesSink { names, room: self.bodies.empty(), series: Vec::new() };
+        let mut sink = SeriesSink { names, reservation: self.bodies.empty(), series: Vec::new() };
         self.executor
-            .execute(&statement, &asked, &mut sink)
+            .execute(&statement, &context, &mut sink)
             .await
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let SeriesSink { room: _room, series, .. } = sink;
-        let answer = ReadResponse { results: vec![message::QueryResult { timeseries: series }] };
+        let SeriesSink { reservation: _reservation, series, .. } = sink;
+        let response = ReadResponse { results: vec![message::QueryResult { timeseries: series }] };
         let compressed = snap::raw::Encoder::new()
-            .compress_vec(&answer.encode_to_vec())
+            .compress_vec(&response.encode_to_vec())
             .map_err(|error| ApiError::internal(error.to_string()))?;
-        let mut reply = reply::whole(200, PROTOBUF, compressed);
+        let mut reply = reply::with_body(200, PROTOBUF, compressed);
         reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
         Ok(reply)
     }
 
     /// Decompresses the body, after reserving memory for its declared size.
     async fn snappy_body(&self, head: &Head, body: RequestBody) -> Result<(Bytes, Reservation), ApiError> {
-        let compressed = self.body(head, body).await?;
+        let compressed = self.read_body(head, body).await?;
         let bad = |error: snap::Error| ApiError::bad_request(error.to_string());
         let length = snap::raw::decompress_len(&compressed).map_err(bad)?;
         let limit = self.config.http.max_body_size.0;
@@ -177,9 +178,9 @@ impl Http {
         if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.bodies.limit() {
             return Err(ApiError::body_too_large());
         }
-        let room = self.bodies.try_reserve(needed)?;
+        let reservation = self.bodies.try_reserve(needed)?;
         let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(bad)?;
-        Ok((bytes.into(), room))
+        Ok((bytes.into(), reservation))
     }
 }
 
@@ -189,7 +190,7 @@ fn bad_message(error: prost::DecodeError) -> ApiError {
 
 /// The combined outcome of a request's batches.
 #[derive(Default)]
-struct Sum {
+struct WriteTotals {
     written: u64,
     dropped: u64,
     reason: Option<String>,
@@ -197,10 +198,10 @@ struct Sum {
     failure: Option<WriteError>,
 }
 
-impl Sum {
-    fn add(&mut self, piece: Result<Written, WriteError>) {
-        match piece {
-            Ok(piece) => self.written += piece.points,
+impl WriteTotals {
+    fn add(&mut self, batch: Result<Written, WriteError>) {
+        match batch {
+            Ok(batch) => self.written += batch.points,
             Err(WriteError::Partial { reason, dropped, written }) => {
                 self.written += written;
                 self.dropped += dropped;
@@ -210,7 +211,7 @@ impl Sum {
         }
     }
 
-    fn all(self) -> Result<Written, WriteError> {
+    fn into_result(self) -> Result<Written, WriteError> {
         let Self { written, dropped, reason, failure } = self;
         match (failure, reason) {
             (Some(error), _) => Err(error),
@@ -256,7 +257,7 @@ enum NameMatcher {
 }
 
 impl NameMatcher {
-    fn of(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Self, String> {
+    fn new(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Self, String> {
         let pattern = || {
             regex::bytes::Regex::new(&anchored(&matcher.value)?.pattern).map_err(|error| error.to_string())
         };
@@ -268,7 +269,7 @@ impl NameMatcher {
         })
     }
 
-    fn takes(&self, name: &[u8]) -> bool {
+    fn matches(&self, name: &[u8]) -> bool {
         match self {
             Self::Text(text, wanted) => (text.as_bytes() == name) == *wanted,
             Self::Pattern(pattern, wanted) => pattern.is_match(name) == *wanted,
@@ -296,7 +297,7 @@ fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec
             }
             _ => {}
         }
-        names.push(NameMatcher::of(matcher, kind)?);
+        names.push(NameMatcher::new(matcher, kind)?);
     }
     let time = |op, ms: i64| Expr::binary(op, Expr::var("time"), Expr::Time(ms.saturating_mul(1_000_000)));
     conditions.push(time(BinaryOp::GreaterEqual, query.start_timestamp_ms));
@@ -340,21 +341,21 @@ fn anchored(pattern: &str) -> Result<Regex, String> {
 /// Collects results as Prometheus series, reserving memory from the body pool.
 struct SeriesSink {
     names: Vec<NameMatcher>,
-    room: Reservation,
+    reservation: Reservation,
     series: Vec<TimeSeries>,
 }
 
 impl ResultSink for SeriesSink {
-    async fn series(&mut self, piece: Series) -> QueryResult<()> {
-        let [times, values] = piece.values.as_slice() else { return Ok(()) };
-        if !self.names.iter().all(|matcher| matcher.takes(&piece.name)) {
+    async fn series(&mut self, chunk: Series) -> QueryResult<()> {
+        let [times, values] = chunk.values.as_slice() else { return Ok(()) };
+        if !self.names.iter().all(|matcher| matcher.matches(&chunk.name)) {
             return Ok(());
         }
-        let labels = labels(&piece);
+        let labels = labels(&chunk);
         let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
         let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
-        let (wanted, limit) = (self.room.bytes() + bytes, self.room.limit());
-        self.room.grow(bytes).map_err(|_| {
+        let (wanted, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
+        self.reservation.grow(bytes).map_err(|_| {
             QueryError::statement(format!("no memory for a response of {wanted} bytes; the pool has {limit}"))
         })?;
         let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
@@ -391,16 +392,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_message_of_remote_write_is_read() {
+    fn remote_write_v2_is_rejected() {
         for good in
             ["", "application/x-protobuf", "application/x-protobuf; proto=\"prometheus.WriteRequest\""]
         {
             assert_eq!(check_message(good), Ok(()), "{good}");
         }
-        let refused =
-            check_message("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
-        assert_eq!(refused.status, 415);
-        assert!(refused.text.contains("protobuf_message: prometheus.WriteRequest"), "{refused}");
+        let error = check_message("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
+        assert_eq!(error.status, 415);
+        assert!(error.text.contains("protobuf_message: prometheus.WriteRequest"), "{error}");
     }
 
     #[test]

@@ -312,7 +312,7 @@ pub struct ShowFieldKeys {
 /// `SHOW … [EXACT] CARDINALITY`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShowCardinality {
-    pub of: CardinalityOf,
+    pub subject: CardinalitySubject,
     pub exact: bool,
     pub database: Option<String>,
     pub sources: Vec<Source>,
@@ -323,7 +323,7 @@ pub struct ShowCardinality {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum CardinalityOf {
+pub enum CardinalitySubject {
     Series,
     Measurement,
     TagKey,

@@ -41,7 +41,7 @@ impl Parser<'_> {
                 Ok(Statement::DropRetentionPolicy { name, database })
             }
             Token::Series => {
-                let (sources, condition) = self.parse_what_to_delete()?;
+                let (sources, condition) = self.parse_delete_clauses()?;
                 Ok(Statement::DropSeries(DropSeriesStatement { sources, condition }))
             }
             Token::Shard => Ok(Statement::DropShard { id: self.parse_id()? }),
@@ -78,12 +78,12 @@ impl Parser<'_> {
     // ------------------------------------------------------------------------------------------------ data
 
     pub(super) fn parse_delete(&mut self) -> Result<Statement> {
-        let (sources, condition) = self.parse_what_to_delete()?;
+        let (sources, condition) = self.parse_delete_clauses()?;
         Ok(Statement::Delete(DeleteStatement { sources, condition }))
     }
 
     /// Parses `[FROM m] [WHERE c]`. At least one clause is required.
-    fn parse_what_to_delete(&mut self) -> Result<(Vec<Source>, Option<Expr>)> {
+    fn parse_delete_clauses(&mut self) -> Result<(Vec<Source>, Option<Expr>)> {
         let first = self.next();
         let mut sources = Vec::new();
         if first.token == Token::From {
@@ -98,7 +98,7 @@ impl Parser<'_> {
                 return Err(ParseError::at(Position::default(), unsupported));
             }
         } else {
-            self.put_back();
+            self.unread();
         }
         let condition = self.parse_condition()?;
         if sources.is_empty() && condition.is_none() {
@@ -111,26 +111,26 @@ impl Parser<'_> {
 
     fn parse_create_database(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
-        if !self.next_is(Token::With) {
+        if !self.consume_if(Token::With) {
             return Ok(Statement::CreateDatabase(CreateDatabase { name, retention_policy: None }));
         }
         let first = self.next();
         if !matches!(first.token, Token::DurationWord | Token::Name | Token::Replication | Token::Shard) {
             return Err(ParseError::expected(&first, &["DURATION", "NAME", "REPLICATION", "SHARD"]));
         }
-        self.put_back();
+        self.unread();
         let mut policy = DatabaseRetentionPolicy::default();
-        if self.next_is(Token::DurationWord) {
+        if self.consume_if(Token::DurationWord) {
             policy.duration = Some(self.parse_duration()?);
         }
-        if self.next_is(Token::Replication) {
+        if self.consume_if(Token::Replication) {
             policy.replication = Some(self.parse_replication()?);
         }
-        if self.next_is(Token::Shard) {
+        if self.consume_if(Token::Shard) {
             self.expect(Token::DurationWord)?;
             policy.shard_duration = self.parse_duration()?;
         }
-        if self.next_is(Token::Name) {
+        if self.consume_if(Token::Name) {
             policy.name = Some(self.parse_ident()?);
         }
         Ok(Statement::CreateDatabase(CreateDatabase { name, retention_policy: Some(policy) }))
@@ -142,8 +142,8 @@ impl Parser<'_> {
         let duration = self.parse_duration()?;
         self.expect(Token::Replication)?;
         let replication = self.parse_replication()?;
-        let shard_duration = if self.next_is(Token::Shard) { self.parse_shard_duration()? } else { 0 };
-        let default = self.next_is(Token::Default);
+        let shard_duration = if self.consume_if(Token::Shard) { self.parse_shard_duration()? } else { 0 };
+        let default = self.consume_if(Token::Default);
         Ok(Statement::CreateRetentionPolicy(CreateRetentionPolicy {
             name,
             database,
@@ -161,12 +161,12 @@ impl Parser<'_> {
         if next.token == Token::Inf {
             return Err(ParseError::at(next.position, "invalid duration INF for shard duration"));
         }
-        self.put_back();
+        self.unread();
         self.parse_duration()
     }
 
     pub(super) fn parse_alter_retention_policy(&mut self) -> Result<Statement> {
-        let name = if self.next_is(Token::Default) { "default".into() } else { self.parse_ident()? };
+        let name = if self.consume_if(Token::Default) { "default".into() } else { self.parse_ident()? };
         self.expect(Token::On)?;
         let database = self.parse_ident()?;
         let mut alter = AlterRetentionPolicy {
@@ -196,7 +196,7 @@ impl Parser<'_> {
                     ));
                 }
                 _ => {
-                    self.put_back();
+                    self.unread();
                     return Ok(Statement::AlterRetentionPolicy(alter));
                 }
             }
@@ -209,11 +209,11 @@ impl Parser<'_> {
     fn parse_create_continuous_query(&mut self) -> Result<Statement> {
         let (name, database) = self.parse_name_on_database()?;
         let (mut resample_every, mut resample_for) = (0, 0);
-        if self.next_is(Token::Resample) {
-            if self.next_is(Token::Every) {
+        if self.consume_if(Token::Resample) {
+            if self.consume_if(Token::Every) {
                 resample_every = self.parse_finite_duration()?;
             }
-            if self.next_is(Token::For) {
+            if self.consume_if(Token::For) {
                 resample_for = self.parse_finite_duration()?;
             }
             if resample_every == 0 && resample_for == 0 {
@@ -223,17 +223,17 @@ impl Parser<'_> {
         self.expect_all(&[Token::Begin, Token::Select])?;
         let select = self.parse_select(true)?;
         let interval = match select.group_by_interval() {
-            Ok(None) if !select.is_raw() => return Err(self.interval_wanted(None)),
-            Err(reason) if !select.is_raw() => return Err(self.interval_wanted(Some(reason))),
+            Ok(None) if !select.is_raw() => return Err(self.missing_interval_error(None)),
+            Err(reason) if !select.is_raw() => return Err(self.missing_interval_error(Some(reason))),
             interval => interval,
         };
         self.expect(Token::EndWord)?;
         let interval = interval.map_err(ParseError::new)?.unwrap_or(0);
-        let least = if resample_every > interval { resample_every } else { interval };
-        if resample_for != 0 && least > resample_for {
+        let minimum = if resample_every > interval { resample_every } else { interval };
+        if resample_for != 0 && minimum > resample_for {
             return Err(ParseError::new(format!(
                 "FOR duration must be >= GROUP BY time duration: must be a minimum of {}, got {}",
-                format_duration(least),
+                format_duration(minimum),
                 format_duration(resample_for)
             )));
         }
@@ -247,9 +247,9 @@ impl Parser<'_> {
     }
 
     /// Returns the error for a missing interval, pointing at the last token of the SELECT.
-    fn interval_wanted(&mut self, reason: Option<&'static str>) -> ParseError {
-        self.put_back();
-        self.put_back();
+    fn missing_interval_error(&mut self, reason: Option<&'static str>) -> ParseError {
+        self.unread();
+        self.unread();
         let last = self.next();
         match reason {
             Some(reason) => ParseError::expected(&last, &["GROUP BY time(...)", reason]),
@@ -296,7 +296,7 @@ impl Parser<'_> {
         self.is_in_secret_clause = true;
         self.expect_all(&[Token::With, Token::Password])?;
         let password = self.parse_string()?;
-        let admin = self.next_is(Token::With);
+        let admin = self.consume_if(Token::With);
         if admin {
             self.expect_all(&[Token::All, Token::Privileges])?;
         }
@@ -315,7 +315,7 @@ impl Parser<'_> {
             Token::Read => Ok(Privilege::Read),
             Token::Write => Ok(Privilege::Write),
             Token::All => {
-                self.next_is(Token::Privileges);
+                self.consume_if(Token::Privileges);
                 Ok(Privilege::All)
             }
             _ => Err(ParseError::expected(&lexeme, &["READ", "WRITE", "ALL [PRIVILEGES]"])),

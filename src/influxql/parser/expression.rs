@@ -15,7 +15,7 @@ impl Parser<'_> {
         let mut operators = Vec::new();
         loop {
             let Some(operator) = self.next().token.operator() else {
-                self.put_back();
+                self.unread();
                 return group(operands, operators);
             };
             let operand = if operator.is_regex() {
@@ -49,14 +49,14 @@ impl Parser<'_> {
                 if end.token != Token::CloseParen {
                     return Err(ParseError::expected(&end, &[")"]));
                 }
-                return bounded(Expr::Paren(Box::new(inner)), height + 1);
+                return check_depth(Expr::Paren(Box::new(inner)), height + 1);
             }
             Token::Ident => {
                 if self.next_raw().token == Token::OpenParen {
                     return self.parse_call(lexeme.text.to_lowercase());
                 }
-                self.put_back();
-                self.put_back();
+                self.unread();
+                self.unread();
                 Expr::VarRef(self.parse_var_ref()?)
             }
             Token::Distinct => {
@@ -82,7 +82,7 @@ impl Parser<'_> {
             Token::Duration => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
             Token::Multiply => Expr::Wildcard(self.parse_wildcard_kind()?),
             Token::Regex => Expr::Regex(self.compile_regex(lexeme.text, lexeme.position)?),
-            Token::BoundParameter => return Err(self.explain_parameter(&lexeme.text[1..])),
+            Token::BoundParameter => return Err(self.parameter_error(&lexeme.text[1..])),
             Token::Add | Token::Subtract => return self.parse_signed(lexeme.token == Token::Subtract),
             _ => return Err(ParseError::expected(&lexeme, &["identifier", "string", "number", "bool"])),
         };
@@ -97,7 +97,7 @@ impl Parser<'_> {
         ) {
             return Err(ParseError::expected(&next, &["identifier", "number", "duration", "("]));
         }
-        self.put_back();
+        self.unread();
         let (operand, height) = self.parse_operand()?;
         let leaf = match operand {
             Expr::Number(number) if negative => Expr::Number(-number),
@@ -113,7 +113,7 @@ impl Parser<'_> {
             literal @ (Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_) | Expr::Duration(_)) => literal,
             other => {
                 let sign = Expr::Integer(if negative { -1 } else { 1 });
-                return bounded(Expr::binary(BinaryOp::Multiply, sign, other), height + 1);
+                return check_depth(Expr::binary(BinaryOp::Multiply, sign, other), height + 1);
             }
         };
         Ok((leaf, 1))
@@ -122,7 +122,7 @@ impl Parser<'_> {
     /// Parses the arguments of a call, after its opening parenthesis.
     fn parse_call(&mut self, name: String) -> Result<Operand> {
         let (args, height) = self.descend(Self::parse_arguments)?;
-        bounded(Expr::Call(Call { name, args }), height + 1)
+        check_depth(Expr::Call(Call { name, args }), height + 1)
     }
 
     fn parse_arguments(&mut self) -> Result<(Vec<Expr>, usize)> {
@@ -136,14 +136,14 @@ impl Parser<'_> {
                         if self.next_raw().token == Token::CloseParen {
                             return Ok((args, 0));
                         }
-                        self.put_back();
+                        self.unread();
                     }
                     let (argument, height) = self.parse_operands()?;
                     height_max = height_max.max(height);
                     args.push(argument);
                 }
             }
-            if !self.next_is(Token::Comma) {
+            if !self.consume_if(Token::Comma) {
                 break;
             }
         }
@@ -158,7 +158,7 @@ impl Parser<'_> {
     fn parse_var_ref(&mut self) -> Result<VarRef> {
         let name = self.parse_segments()?.join(".");
         if self.next_raw().token != Token::DoubleColon {
-            self.put_back();
+            self.unread();
             return Ok(VarRef { name, data_type: None });
         }
         let lexeme = self.next_raw();
@@ -184,7 +184,7 @@ impl Parser<'_> {
 
     fn parse_wildcard_kind(&mut self) -> Result<WildcardKind> {
         if self.next_raw().token != Token::DoubleColon {
-            self.put_back();
+            self.unread();
             return Ok(WildcardKind::All);
         }
         let lexeme = self.next_raw();
@@ -196,7 +196,7 @@ impl Parser<'_> {
     }
 
     /// Returns the error for a `$name` that could not be substituted.
-    fn explain_parameter(&self, name: &str) -> ParseError {
+    fn parameter_error(&self, name: &str) -> ParseError {
         if name.is_empty() {
             return ParseError::new("empty bound parameter");
         }
@@ -207,12 +207,12 @@ impl Parser<'_> {
     }
 }
 
-fn bounded(expr: Expr, height: usize) -> Result<Operand> {
+fn check_depth(expr: Expr, height: usize) -> Result<Operand> {
     if height > DEPTH_MAX { Err(too_deep()) } else { Ok((expr, height)) }
 }
 
 fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
-    bounded(Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1)
+    check_depth(Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1)
 }
 
 /// Builds a tree from a sequence of operands, by descending precedence and left to right.
@@ -223,17 +223,17 @@ fn group(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Ope
         }
         let mut rest = operands.into_iter();
         let mut grouped: Vec<Operand> = rest.next().into_iter().collect();
-        let mut kept = Vec::new();
+        let mut remaining_operators = Vec::new();
         for (op, right) in operators.into_iter().zip(rest) {
             if op.precedence() == precedence {
                 let left = grouped.pop().expect("every operator has an operand before it");
                 grouped.push(join(op, left, right)?);
             } else {
-                kept.push(op);
+                remaining_operators.push(op);
                 grouped.push(right);
             }
         }
-        (operands, operators) = (grouped, kept);
+        (operands, operators) = (grouped, remaining_operators);
     }
     let mut terms = Vec::new();
     let mut factors = Vec::new();

@@ -47,7 +47,7 @@ struct Parser<'a> {
     /// The last tokens, newest last.
     recent: Vec<Lexeme>,
     /// Number of tokens in `recent` that have been unread.
-    put_back: usize,
+    unread_count: usize,
     depth: usize,
     nodes: usize,
     /// Whether the statement so far contains `SET`, `CREATE USER name`, `PASSWORD` or `DESTINATIONS`.
@@ -69,7 +69,7 @@ impl<'a> Parser<'a> {
             scanner,
             parameters,
             recent: Vec::with_capacity(RECENT_MAX + 1),
-            put_back: 0,
+            unread_count: 0,
             depth: 0,
             nodes: 0,
             is_in_secret_clause: false,
@@ -85,9 +85,9 @@ impl<'a> Parser<'a> {
     }
 
     fn next_by(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme) -> Lexeme {
-        if self.put_back > 0 {
-            self.put_back -= 1;
-            return self.recent[self.recent.len() - 1 - self.put_back].clone();
+        if self.unread_count > 0 {
+            self.unread_count -= 1;
+            return self.recent[self.recent.len() - 1 - self.unread_count].clone();
         }
         let first_char = self.scanner.peek();
         let mut lexeme = scan(&mut self.scanner);
@@ -140,16 +140,16 @@ impl<'a> Parser<'a> {
     }
 
     /// Unreads the last token.
-    fn put_back(&mut self) {
-        self.put_back += 1;
-        debug_assert!(self.put_back <= self.recent.len(), "BUG: unread more tokens than are buffered");
+    fn unread(&mut self) {
+        self.unread_count += 1;
+        debug_assert!(self.unread_count <= self.recent.len(), "BUG: unread more tokens than are buffered");
     }
 
     /// Consumes the next token if it is `token`, and returns whether it was.
-    fn next_is(&mut self, token: Token) -> bool {
+    fn consume_if(&mut self, token: Token) -> bool {
         let found = self.next().token == token;
         if !found {
-            self.put_back();
+            self.unread();
         }
         found
     }
@@ -179,7 +179,7 @@ impl<'a> Parser<'a> {
 
     fn skip_space(&mut self) {
         if self.next_raw().token != Token::Space {
-            self.put_back();
+            self.unread();
         }
     }
 
@@ -222,7 +222,7 @@ impl<'a> Parser<'a> {
 
     fn parse_ident_list(&mut self) -> Result<Vec<String>> {
         let mut idents = vec![self.parse_ident()?];
-        while self.next_is(Token::Comma) {
+        while self.consume_if(Token::Comma) {
             idents.push(self.parse_ident()?);
         }
         Ok(idents)
@@ -238,7 +238,7 @@ impl<'a> Parser<'a> {
 
     fn parse_string_list(&mut self) -> Result<Vec<String>> {
         let mut strings = vec![self.parse_string()?];
-        while self.next_is(Token::Comma) {
+        while self.consume_if(Token::Comma) {
             strings.push(self.parse_string()?);
         }
         Ok(strings)
@@ -271,7 +271,7 @@ impl<'a> Parser<'a> {
 
     /// Parses `token n`, or returns 0 if `token` is absent. Saturates at `i64::MAX`.
     fn parse_optional_count(&mut self, token: Token) -> Result<u64> {
-        if !self.next_is(token) {
+        if !self.consume_if(token) {
             return Ok(0);
         }
         let lexeme = self.next_integer()?;
@@ -283,7 +283,7 @@ impl<'a> Parser<'a> {
 
     /// Parses a duration into nanoseconds. `INF` is 0.
     fn parse_duration(&mut self) -> Result<i64> {
-        if self.next_is(Token::Inf) { Ok(0) } else { self.parse_finite_duration() }
+        if self.consume_if(Token::Inf) { Ok(0) } else { self.parse_finite_duration() }
     }
 
     fn parse_finite_duration(&mut self) -> Result<i64> {
@@ -304,12 +304,12 @@ impl<'a> Parser<'a> {
         match self.peek_char() {
             Some('$') => {
                 let lexeme = self.next_raw();
-                self.put_back();
+                self.unread();
                 if lexeme.token != Token::Regex {
                     return Ok(None);
                 }
             }
-            Some('/') if !self.scanner.at_text("/*") => {}
+            Some('/') if !self.scanner.starts_with("/*") => {}
             _ => return Ok(None),
         }
         let lexeme = self.next_by(Scanner::scan_regex);
@@ -332,7 +332,7 @@ impl<'a> Parser<'a> {
         let mut segments = vec![self.parse_ident()?];
         loop {
             if self.next_raw().token != Token::Dot {
-                self.put_back();
+                self.unread();
                 break;
             }
             match self.peek_char() {
@@ -360,7 +360,7 @@ impl<'a> Parser<'a> {
                 Token::Semicolon => separated = true,
                 _ if !separated => return Err(ParseError::expected(&lexeme, &[";"])),
                 _ => {
-                    self.put_back();
+                    self.unread();
                     query.statements.push(self.parse_statement()?);
                     separated = false;
                 }
@@ -391,7 +391,7 @@ impl<'a> Parser<'a> {
             Token::Kill => {
                 self.expect(Token::Query)?;
                 let id = self.parse_id()?;
-                let host = if self.next_is(Token::On) { Some(self.parse_ident()?) } else { None };
+                let host = if self.consume_if(Token::On) { Some(self.parse_ident()?) } else { None };
                 Ok(Statement::KillQuery { id, host })
             }
             _ => Err(ParseError::expected(

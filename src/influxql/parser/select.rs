@@ -38,7 +38,7 @@ impl Parser<'_> {
             Token::Analyze => ExplainKind::Analyze,
             Token::Ident if lexeme.text.eq_ignore_ascii_case("estimate") => ExplainKind::Estimate,
             _ => {
-                self.put_back();
+                self.unread();
                 ExplainKind::Plan
             }
         };
@@ -50,7 +50,7 @@ impl Parser<'_> {
         let mut fields = Vec::new();
         loop {
             fields.push(self.parse_field()?);
-            if !self.next_is(Token::Comma) {
+            if !self.consume_if(Token::Comma) {
                 return Ok(fields);
             }
         }
@@ -61,13 +61,13 @@ impl Parser<'_> {
             Some(regex) => Expr::Regex(regex),
             None => {
                 let position = self.next().position;
-                self.put_back();
+                self.unread();
                 let expr = self.parse_expr()?;
-                refuse_conditions(&expr, position)?;
+                reject_conditions(&expr, position)?;
                 expr
             }
         };
-        let alias = if self.next_is(Token::As) { Some(self.parse_ident()?) } else { None };
+        let alias = if self.consume_if(Token::As) { Some(self.parse_ident()?) } else { None };
         self.skip_space();
         Ok(Field { expr, alias: alias.and_then(non_empty) })
     }
@@ -78,7 +78,7 @@ impl Parser<'_> {
             if required {
                 return Err(ParseError::expected(&lexeme, &["INTO"]));
             }
-            self.put_back();
+            self.unread();
             return Ok(None);
         }
         let mut segments = self.parse_segments()?;
@@ -95,7 +95,7 @@ impl Parser<'_> {
         let mut sources = Vec::new();
         loop {
             sources.push(self.parse_source(subqueries)?);
-            if !self.next_is(Token::Comma) {
+            if !self.consume_if(Token::Comma) {
                 return Ok(sources);
             }
         }
@@ -106,7 +106,7 @@ impl Parser<'_> {
         if let Some(regex) = self.parse_regex()? {
             return Ok(Source::Measurement(qualified(Vec::new(), MeasurementName::Regex(regex))));
         }
-        if subqueries && self.next_is(Token::OpenParen) {
+        if subqueries && self.consume_if(Token::OpenParen) {
             self.expect(Token::Select)?;
             let select = self.descend(|parser| parser.parse_select(false))?;
             self.expect(Token::CloseParen)?;
@@ -131,12 +131,12 @@ impl Parser<'_> {
     }
 
     pub(super) fn parse_condition(&mut self) -> Result<Option<Expr>> {
-        if self.next_is(Token::Where) { Ok(Some(self.parse_expr()?)) } else { Ok(None) }
+        if self.consume_if(Token::Where) { Ok(Some(self.parse_expr()?)) } else { Ok(None) }
     }
 
     pub(super) fn parse_dimensions(&mut self) -> Result<Vec<Dimension>> {
         let mut dimensions = Vec::new();
-        if !self.next_is(Token::Group) {
+        if !self.consume_if(Token::Group) {
             return Ok(dimensions);
         }
         self.expect(Token::By)?;
@@ -147,7 +147,7 @@ impl Parser<'_> {
             };
             self.skip_space();
             dimensions.push(Dimension { expr });
-            if !self.next_is(Token::Comma) {
+            if !self.consume_if(Token::Comma) {
                 return Ok(dimensions);
             }
         }
@@ -157,7 +157,7 @@ impl Parser<'_> {
     /// `tz`, which are not keywords.
     fn next_is_word(&mut self, word: &str) -> bool {
         let lexeme = self.next();
-        self.put_back();
+        self.unread();
         lexeme.token == Token::Ident && lexeme.text.eq_ignore_ascii_case(word)
     }
 
@@ -198,13 +198,13 @@ impl Parser<'_> {
         match name.as_str() {
             // Servers run in UTC.
             "" | "Local" => Ok(Some("UTC".into())),
-            name if Zone::named(name).is_some() => Ok(Some(name.into())),
+            name if Zone::from_name(name).is_some() => Ok(Some(name.into())),
             name => Err(ParseError::new(format!("unable to find time zone {name}"))),
         }
     }
 
     pub(super) fn parse_order_by(&mut self) -> Result<Vec<SortField>> {
-        if !self.next_is(Token::Order) {
+        if !self.consume_if(Token::Order) {
             return Ok(Vec::new());
         }
         self.expect(Token::By)?;
@@ -213,7 +213,7 @@ impl Parser<'_> {
         let field = match first.token {
             Token::Asc | Token::Desc => SortField { name: None, ascending: first.token == Token::Asc },
             Token::Ident => {
-                self.put_back();
+                self.unread();
                 let field = self.parse_sort_field()?;
                 if first.text != "time" {
                     return Err(only_time());
@@ -222,7 +222,7 @@ impl Parser<'_> {
             }
             _ => return Err(ParseError::expected(&first, &["identifier", "ASC", "DESC"])),
         };
-        if self.next_is(Token::Comma) {
+        if self.consume_if(Token::Comma) {
             self.parse_sort_field()?;
             return Err(only_time());
         }
@@ -231,9 +231,9 @@ impl Parser<'_> {
 
     fn parse_sort_field(&mut self) -> Result<SortField> {
         let name = Some(self.parse_ident()?);
-        let ascending = !self.next_is(Token::Desc);
+        let ascending = !self.consume_if(Token::Desc);
         if ascending {
-            self.next_is(Token::Asc);
+            self.consume_if(Token::Asc);
         }
         Ok(SortField { name, ascending })
     }
@@ -246,7 +246,7 @@ fn qualified(mut qualifiers: Vec<String>, name: MeasurementName) -> Measurement 
 }
 
 /// Rejects comparison and logical operators in the field list.
-fn refuse_conditions(expr: &Expr, position: Position) -> Result<()> {
+fn reject_conditions(expr: &Expr, position: Position) -> Result<()> {
     let mut found = None;
     expr.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr

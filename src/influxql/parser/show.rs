@@ -15,7 +15,7 @@ impl Parser<'_> {
             Token::Field => {
                 let next = self.next();
                 match next.token {
-                    Token::Key => self.parse_key_cardinality(CardinalityOf::FieldKey),
+                    Token::Key => self.parse_key_cardinality(CardinalitySubject::FieldKey),
                     Token::Keys => self.parse_show_field_keys(),
                     _ => Err(ParseError::expected(&next, &["KEY", "KEYS"])),
                 }
@@ -24,7 +24,7 @@ impl Parser<'_> {
                 self.expect(Token::For)?;
                 Ok(Statement::ShowGrants { user: self.parse_ident()? })
             }
-            Token::Measurement => self.parse_key_cardinality(CardinalityOf::Measurement),
+            Token::Measurement => self.parse_key_cardinality(CardinalitySubject::Measurement),
             Token::Measurements => self.parse_show_measurements(),
             Token::Queries => Ok(Statement::ShowQueries),
             Token::Retention => {
@@ -43,7 +43,7 @@ impl Parser<'_> {
             Token::Tag => {
                 let next = self.next();
                 match next.token {
-                    Token::Key => self.parse_key_cardinality(CardinalityOf::TagKey),
+                    Token::Key => self.parse_key_cardinality(CardinalitySubject::TagKey),
                     Token::Keys => self.parse_show_tag_keys(),
                     Token::Values => self.parse_show_tag_values(),
                     _ => Err(ParseError::expected(&next, &["KEY", "KEYS", "VALUES"])),
@@ -81,16 +81,16 @@ impl Parser<'_> {
 
     /// Parses an optional `FOR 'module'`.
     fn parse_module(&mut self) -> Result<Option<String>> {
-        if self.next_is(Token::For) { Ok(Some(self.parse_string()?)) } else { Ok(None) }
+        if self.consume_if(Token::For) { Ok(Some(self.parse_string()?)) } else { Ok(None) }
     }
 
     /// Parses an optional `ON db`.
     fn parse_on(&mut self) -> Result<Option<String>> {
-        if self.next_is(Token::On) { Ok(Some(self.parse_ident()?)) } else { Ok(None) }
+        if self.consume_if(Token::On) { Ok(Some(self.parse_ident()?)) } else { Ok(None) }
     }
 
     fn parse_from(&mut self) -> Result<Vec<Source>> {
-        if self.next_is(Token::From) { self.parse_sources(false) } else { Ok(Vec::new()) }
+        if self.consume_if(Token::From) { self.parse_sources(false) } else { Ok(Vec::new()) }
     }
 
     fn parse_show_measurements(&mut self) -> Result<Statement> {
@@ -105,21 +105,21 @@ impl Parser<'_> {
     }
 
     fn parse_show_on(&mut self) -> Result<Option<ShowOn>> {
-        if !self.next_is(Token::On) {
+        if !self.consume_if(Token::On) {
             return Ok(None);
         }
         let database = self.parse_name_or_all()?;
         let retention_policy = if self.next_raw().token == Token::Dot {
             Some(self.parse_name_or_all()?)
         } else {
-            self.put_back();
+            self.unread();
             None
         };
         Ok(Some(ShowOn { database, retention_policy }))
     }
 
     fn parse_name_or_all(&mut self) -> Result<NameOrAll> {
-        if self.next_is(Token::Multiply) {
+        if self.consume_if(Token::Multiply) {
             Ok(NameOrAll::All)
         } else {
             Ok(NameOrAll::Name(self.parse_ident()?))
@@ -127,7 +127,7 @@ impl Parser<'_> {
     }
 
     fn parse_with_measurement(&mut self) -> Result<Option<Measurement>> {
-        if !self.next_is(Token::With) {
+        if !self.consume_if(Token::With) {
             return Ok(None);
         }
         self.expect(Token::Measurement)?;
@@ -140,8 +140,8 @@ impl Parser<'_> {
 
     /// Parses SHOW SERIES. As in InfluxDB, `EXACT` without `CARDINALITY` is ignored.
     fn parse_show_series(&mut self) -> Result<Statement> {
-        let exact = self.next_is(Token::Exact);
-        if self.next_is(Token::Cardinality) {
+        let exact = self.consume_if(Token::Exact);
+        if self.consume_if(Token::Cardinality) {
             return self.parse_cardinality(CardinalityKind::Series, exact);
         }
         Ok(Statement::ShowSeries(ShowSeries {
@@ -168,8 +168,8 @@ impl Parser<'_> {
     }
 
     fn parse_show_tag_values(&mut self) -> Result<Statement> {
-        let exact = self.next_is(Token::Exact);
-        if self.next_is(Token::Cardinality) {
+        let exact = self.consume_if(Token::Exact);
+        if self.consume_if(Token::Cardinality) {
             return self.parse_cardinality(CardinalityKind::TagValues, exact);
         }
         Ok(Statement::ShowTagValues(ShowTagValues {
@@ -215,7 +215,7 @@ impl Parser<'_> {
     }
 
     /// Parses a required `[EXACT] CARDINALITY …`.
-    fn parse_key_cardinality(&mut self, of: CardinalityOf) -> Result<Statement> {
+    fn parse_key_cardinality(&mut self, subject: CardinalitySubject) -> Result<Statement> {
         let next = self.next();
         let exact = match next.token {
             Token::Exact => {
@@ -225,19 +225,19 @@ impl Parser<'_> {
             Token::Cardinality => false,
             _ => return Err(ParseError::expected(&next, &["EXACT", "CARDINALITY"])),
         };
-        self.parse_cardinality(CardinalityKind::Other(of), exact)
+        self.parse_cardinality(CardinalityKind::Other(subject), exact)
     }
 
     fn parse_cardinality(&mut self, kind: CardinalityKind, exact: bool) -> Result<Statement> {
         let database = self.parse_on()?;
         let sources = self.parse_from()?;
-        let of = match kind {
-            CardinalityKind::Series => CardinalityOf::Series,
-            CardinalityKind::TagValues => CardinalityOf::TagValues(self.parse_with_key()?),
-            CardinalityKind::Other(of) => of,
+        let subject = match kind {
+            CardinalityKind::Series => CardinalitySubject::Series,
+            CardinalityKind::TagValues => CardinalitySubject::TagValues(self.parse_with_key()?),
+            CardinalityKind::Other(subject) => subject,
         };
         Ok(Statement::ShowCardinality(ShowCardinality {
-            of,
+            subject,
             exact,
             database,
             sources,
@@ -253,5 +253,5 @@ impl Parser<'_> {
 enum CardinalityKind {
     Series,
     TagValues,
-    Other(CardinalityOf),
+    Other(CardinalitySubject),
 }

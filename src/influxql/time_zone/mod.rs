@@ -12,10 +12,10 @@ use std::sync::OnceLock;
 use chrono::{DateTime, NaiveDateTime, Offset, TimeDelta, TimeZone};
 use chrono_tz::{IANA_TZDB_VERSION, Tz};
 
-use self::tzif::Rules;
+use self::tzif::ZoneRules;
 
 /// The standard locations of zone files. As in InfluxDB, `ZONEINFO` can name another directory.
-const FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo"];
+const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo"];
 
 /// Larger files are ignored. Real zone files are a few KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -24,19 +24,19 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 const DEPTH_MAX: usize = 3;
 
 /// The system's zones by name. Set only if they are newer than the built-in ones.
-static SYSTEM: OnceLock<HashMap<String, Rules>> = OnceLock::new();
+static SYSTEM_ZONES: OnceLock<HashMap<String, ZoneRules>> = OnceLock::new();
 
 /// A time zone from the built-in or the system database.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Zone {
     BuiltIn(Tz),
-    System(&'static Rules),
+    System(&'static ZoneRules),
 }
 
 impl Zone {
-    pub fn named(name: &str) -> Option<Self> {
-        let of_system = SYSTEM.get().and_then(|zones| zones.get(name)).map(Self::System);
-        of_system.or_else(|| name.parse().ok().map(Self::BuiltIn))
+    pub fn from_name(name: &str) -> Option<Self> {
+        let system_zone = SYSTEM_ZONES.get().and_then(|zones| zones.get(name)).map(Self::System);
+        system_zone.or_else(|| name.parse().ok().map(Self::BuiltIn))
     }
 
     /// Returns the UTC offset in seconds at `time`, a Unix time in seconds.
@@ -56,50 +56,49 @@ impl Zone {
         const DAY: i64 = 86_400;
         let seconds = local.and_utc().timestamp();
         let (before, after) = (self.offset_at(seconds - DAY), self.offset_at(seconds + DAY));
-        let holds = |offset: &i64| self.offset_at(seconds - offset) == *offset;
-        let offset = [before, after].into_iter().find(holds).unwrap_or(before);
+        let is_valid = |offset: &i64| self.offset_at(seconds - offset) == *offset;
+        let offset = [before, after].into_iter().find(is_valid).unwrap_or(before);
         local - TimeDelta::seconds(offset)
     }
 }
 
 /// Loads the system's zones and returns their version, if they are newer than the built-in ones.
-pub fn read_system(folder_named: Option<PathBuf>) -> Option<String> {
-    let folders = folder_named.into_iter().chain(FOLDERS.map(PathBuf::from));
-    let (folder, version) =
-        folders.into_iter().find_map(|folder| version_of(&folder).map(|version| (folder, version)))?;
+pub fn load_system_zones(override_dir: Option<PathBuf>) -> Option<String> {
+    let dirs = override_dir.into_iter().chain(ZONEINFO_DIRS.map(PathBuf::from));
+    let (dir, version) = dirs.into_iter().find_map(|dir| read_version(&dir).map(|version| (dir, version)))?;
     if version.as_str() <= IANA_TZDB_VERSION {
         return None;
     }
     let mut zones = HashMap::new();
-    read_folder(&folder, "", DEPTH_MAX, &mut zones);
-    let _ = SYSTEM.set(zones);
+    load_zone_dir(&dir, "", DEPTH_MAX, &mut zones);
+    let _ = SYSTEM_ZONES.set(zones);
     Some(version)
 }
 
 /// Reads the database version, such as `2026a`, from the first line of `tzdata.zi` or `+VERSION`.
-fn version_of(folder: &Path) -> Option<String> {
+fn read_version(dir: &Path) -> Option<String> {
     let first_line = |name| {
-        let text = std::fs::read(folder.join(name)).ok()?;
+        let text = std::fs::read(dir.join(name)).ok()?;
         let line = text.split(|&byte| byte == b'\n').next()?;
         std::str::from_utf8(line).ok().map(|line| line.trim_start_matches("# version ").trim().to_owned())
     };
     first_line("tzdata.zi").or_else(|| first_line("+VERSION"))
 }
 
-fn read_folder(folder: &Path, path: &str, depth: usize, zones: &mut HashMap<String, Rules>) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+fn load_zone_dir(dir: &Path, prefix: &str, depth: usize, zones: &mut HashMap<String, ZoneRules>) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(name) = entry.file_name().into_string() else { continue };
-        let Ok(about) = std::fs::metadata(entry.path()) else { continue };
-        if about.is_dir() {
+        let Ok(metadata) = std::fs::metadata(entry.path()) else { continue };
+        if metadata.is_dir() {
             // `posix` and `right` duplicate the zones, the latter with leap seconds.
             if depth > 0 && !matches!(name.as_str(), "posix" | "right") {
-                read_folder(&entry.path(), &format!("{path}{name}/"), depth - 1, zones);
+                load_zone_dir(&entry.path(), &format!("{prefix}{name}/"), depth - 1, zones);
             }
-        } else if about.len() <= FILE_BYTES_MAX
+        } else if metadata.len() <= FILE_BYTES_MAX
             && let Ok(bytes) = std::fs::read(entry.path())
-            && let Some(rules) = Rules::read(&bytes)
+            && let Some(rules) = ZoneRules::parse(&bytes)
         {
-            zones.insert(format!("{path}{name}"), rules);
+            zones.insert(format!("{prefix}{name}"), rules);
         }
     }
 }
@@ -115,9 +114,9 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_changed_has_hours_twice_and_never() {
-        let built_in = Zone::named("America/New_York").expect("a zone");
-        let footer = Rules::of_footer("EST5EDT,M3.2.0,M11.1.0").expect("rules");
+    fn to_utc_resolves_ambiguous_and_skipped_times() {
+        let built_in = Zone::from_name("America/New_York").expect("a zone");
+        let footer = ZoneRules::from_footer("EST5EDT,M3.2.0,M11.1.0").expect("rules");
         for zone in [built_in, Zone::System(Box::leak(Box::new(footer)))] {
             check(zone, "2024-07-01 12:00", "2024-07-01 16:00");
             check(zone, "2024-12-01 12:00", "2024-12-01 17:00");
@@ -125,18 +124,18 @@ mod tests {
             check(zone, "2024-11-03 02:30", "2024-11-03 07:30");
             check(zone, "2024-03-10 02:30", "2024-03-10 07:30");
         }
-        assert_eq!(Zone::named("Nowhere/City"), None);
+        assert_eq!(Zone::from_name("Nowhere/City"), None);
     }
 
     #[test]
-    fn the_systems_files_say_what_the_built_in_rules_say() {
+    fn system_zone_files_match_the_built_in_rules() {
         // This needs system files of the built-in version. Times before 2000 are skipped because systems
         // differ in how much history they include.
-        if version_of(Path::new(FOLDERS[0])).as_deref() != Some(IANA_TZDB_VERSION) {
+        if read_version(Path::new(ZONEINFO_DIRS[0])).as_deref() != Some(IANA_TZDB_VERSION) {
             return;
         }
         let mut zones = HashMap::new();
-        read_folder(Path::new(FOLDERS[0]), "", DEPTH_MAX, &mut zones);
+        load_zone_dir(Path::new(ZONEINFO_DIRS[0]), "", DEPTH_MAX, &mut zones);
         for name in
             ["America/New_York", "Europe/Berlin", "Australia/Sydney", "Africa/Casablanca", "Asia/Tehran"]
         {

@@ -9,93 +9,97 @@ const HEADER_BYTES: usize = 44;
 
 /// A zone's UTC offsets over time, in seconds.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rules {
+pub struct ZoneRules {
     /// The offset before the first transition.
-    first: i64,
+    initial_offset: i64,
     /// The Unix time and new offset of each transition, in ascending order.
-    changes: Vec<(i64, i32)>,
+    transitions: Vec<(i64, i32)>,
     /// The rule that applies after the last transition.
-    yearly: Option<Yearly>,
+    recurring: Option<PosixTz>,
 }
 
-impl Rules {
+impl ZoneRules {
     /// Parses a TZif file. Returns `None` if it is invalid or unsupported.
-    pub fn read(bytes: &[u8]) -> Option<Self> {
-        let (_, second) = Part::at(bytes, 4)?;
-        let (part, footer) = Part::at(second, 8)?;
-        let kind =
-            |at: u8| Some(i32::from_be_bytes(part.kinds.get(usize::from(at) * 6..)?.first_chunk().copied()?));
-        let mut changes = Vec::with_capacity(part.kinds_of_times.len());
-        for (time, &at) in part.times.chunks_exact(8).zip(part.kinds_of_times) {
-            changes.push((i64::from_be_bytes(time.try_into().ok()?), kind(at)?));
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let (_, rest) = DataBlock::parse(bytes, 4)?;
+        let (block, footer) = DataBlock::parse(rest, 8)?;
+        let type_offset = |at: u8| {
+            Some(i32::from_be_bytes(
+                block.local_time_types.get(usize::from(at) * 6..)?.first_chunk().copied()?,
+            ))
+        };
+        let mut transitions = Vec::with_capacity(block.transition_types.len());
+        for (time, &at) in block.times.chunks_exact(8).zip(block.transition_types) {
+            transitions.push((i64::from_be_bytes(time.try_into().ok()?), type_offset(at)?));
         }
         let rule = std::str::from_utf8(footer).ok()?.trim_matches('\n');
-        let yearly = if rule.is_empty() { None } else { Some(Yearly::parse(rule)?) };
-        changes.shrink_to_fit();
-        Some(Self { first: i64::from(kind(0)?), changes, yearly })
+        let recurring = if rule.is_empty() { None } else { Some(PosixTz::parse(rule)?) };
+        transitions.shrink_to_fit();
+        Some(Self { initial_offset: i64::from(type_offset(0)?), transitions, recurring })
     }
 
     #[cfg(test)]
-    pub fn of_footer(rule: &str) -> Option<Self> {
-        Some(Self { first: 0, changes: Vec::new(), yearly: Some(Yearly::parse(rule)?) })
+    pub fn from_footer(rule: &str) -> Option<Self> {
+        Some(Self { initial_offset: 0, transitions: Vec::new(), recurring: Some(PosixTz::parse(rule)?) })
     }
 
     pub fn offset_at(&self, time: i64) -> i64 {
-        let passed = self.changes.partition_point(|(at, _)| *at <= time);
-        match (&self.yearly, passed.checked_sub(1)) {
-            (Some(yearly), _) if passed == self.changes.len() => yearly.offset_at(time),
-            (_, Some(last)) => i64::from(self.changes[last].1),
-            (_, None) => self.first,
+        let passed = self.transitions.partition_point(|(at, _)| *at <= time);
+        match (&self.recurring, passed.checked_sub(1)) {
+            (Some(recurring), _) if passed == self.transitions.len() => recurring.offset_at(time),
+            (_, Some(last)) => i64::from(self.transitions[last].1),
+            (_, None) => self.initial_offset,
         }
     }
 }
 
 /// One of the two TZif data blocks.
-struct Part<'a> {
+struct DataBlock<'a> {
     times: &'a [u8],
-    kinds_of_times: &'a [u8],
+    transition_types: &'a [u8],
     /// Local time type records of six bytes each. Only the leading UTC offset is used.
-    kinds: &'a [u8],
+    local_time_types: &'a [u8],
 }
 
-impl<'a> Part<'a> {
+impl<'a> DataBlock<'a> {
     /// Parses the header and block at the start of `bytes`, and returns the remaining bytes too.
-    fn at(bytes: &'a [u8], time_bytes: usize) -> Option<(Self, &'a [u8])> {
+    fn parse(bytes: &'a [u8], time_bytes: usize) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
         if !header.starts_with(b"TZif") || header[4] < b'2' {
             return None;
         }
         let count =
             |at: usize| header[20 + at * 4..].first_chunk().map(|bytes| u32::from_be_bytes(*bytes) as usize);
-        let [of_utc, of_standard, leaps, times, kinds, letters] =
+        let [ut_count, std_count, leap_count, time_count, type_count, char_count] =
             [count(0)?, count(1)?, count(2)?, count(3)?, count(4)?, count(5)?];
-        let (of_times, rest) = rest.split_at_checked(times.checked_mul(time_bytes)?)?;
-        let (kinds_of_times, rest) = rest.split_at_checked(times)?;
-        let (of_kinds, rest) = rest.split_at_checked(kinds.checked_mul(6)?)?;
-        let others = leaps.checked_mul(time_bytes + 4)?.checked_add(letters)?.checked_add(of_utc)?;
-        let (_, rest) = rest.split_at_checked(others.checked_add(of_standard)?)?;
-        Some((Self { times: of_times, kinds_of_times, kinds: of_kinds }, rest))
+        let (times, rest) = rest.split_at_checked(time_count.checked_mul(time_bytes)?)?;
+        let (transition_types, rest) = rest.split_at_checked(time_count)?;
+        let (type_records, rest) = rest.split_at_checked(type_count.checked_mul(6)?)?;
+        let skipped_bytes =
+            leap_count.checked_mul(time_bytes + 4)?.checked_add(char_count)?.checked_add(ut_count)?;
+        let (_, rest) = rest.split_at_checked(skipped_bytes.checked_add(std_count)?)?;
+        Some((Self { times, transition_types, local_time_types: type_records }, rest))
     }
 }
 
 /// The POSIX TZ string in the footer, such as `EST5EDT,M3.2.0,M11.1.0`, or `<+03>-3` without daylight saving
 /// time.
 #[derive(Debug, Clone, PartialEq)]
-struct Yearly {
+struct PosixTz {
     standard: i64,
-    summer: Option<Summer>,
+    dst: Option<DstRule>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct Summer {
+struct DstRule {
     offset: i64,
-    begin: Change,
-    end: Change,
+    begin: TransitionRule,
+    end: TransitionRule,
 }
 
 /// The day and time of an annual transition, in the local time in effect before it.
 #[derive(Debug, Clone, PartialEq)]
-struct Change {
+struct TransitionRule {
     day: Day,
     second: i64,
 }
@@ -110,39 +114,39 @@ enum Day {
     Ordinal(i64),
 }
 
-impl Yearly {
+impl PosixTz {
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(',');
         let names = parts.next()?;
-        let (west, rest) = seconds(without_name(names)?)?;
-        let standard = -west;
+        let (seconds_west, rest) = parse_seconds(skip_abbreviation(names)?)?;
+        let standard = -seconds_west;
         if rest.is_empty() {
-            return Some(Self { standard, summer: None });
+            return Some(Self { standard, dst: None });
         }
-        let offset = match without_name(rest)? {
+        let offset = match skip_abbreviation(rest)? {
             "" => standard + 3600,
-            given => -seconds(given)?.0,
+            explicit => -parse_seconds(explicit)?.0,
         };
-        let (begin, end) = (Change::parse(parts.next()?)?, Change::parse(parts.next()?)?);
-        Some(Self { standard, summer: Some(Summer { offset, begin, end }) })
+        let (begin, end) = (TransitionRule::parse(parts.next()?)?, TransitionRule::parse(parts.next()?)?);
+        Some(Self { standard, dst: Some(DstRule { offset, begin, end }) })
     }
 
     fn offset_at(&self, time: i64) -> i64 {
-        let Some(summer) = &self.summer else { return self.standard };
-        let year = year_of((time + self.standard).div_euclid(86_400));
-        let begin = summer.begin.time(year) - self.standard;
-        let end = summer.end.time(year) - summer.offset;
-        let is_summer = match begin < end {
+        let Some(dst) = &self.dst else { return self.standard };
+        let year = year_from_days((time + self.standard).div_euclid(86_400));
+        let begin = dst.begin.time(year) - self.standard;
+        let end = dst.end.time(year) - dst.offset;
+        let is_dst = match begin < end {
             true => (begin..end).contains(&time),
             // In the southern hemisphere, daylight saving time spans the new year.
             false => !(end..begin).contains(&time),
         };
-        if is_summer { summer.offset } else { self.standard }
+        if is_dst { dst.offset } else { self.standard }
     }
 }
 
 /// Skips a zone abbreviation, which is either letters or any text between `<` and `>`.
-fn without_name(text: &str) -> Option<&str> {
+fn skip_abbreviation(text: &str) -> Option<&str> {
     match text.strip_prefix('<') {
         Some(rest) => rest.split_once('>').map(|(_, rest)| rest),
         None => Some(text.trim_start_matches(|letter: char| letter.is_ascii_alphabetic())),
@@ -150,7 +154,7 @@ fn without_name(text: &str) -> Option<&str> {
 }
 
 /// Parses `[+-]hours[:minutes[:seconds]]` into seconds, and returns the remaining text too.
-fn seconds(text: &str) -> Option<(i64, &str)> {
+fn parse_seconds(text: &str) -> Option<(i64, &str)> {
     let (sign, text) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
@@ -164,20 +168,20 @@ fn seconds(text: &str) -> Option<(i64, &str)> {
     Some((sign * total, rest))
 }
 
-impl Change {
+impl TransitionRule {
     fn parse(text: &str) -> Option<Self> {
         let (day, second) = match text.split_once('/') {
-            Some((day, time)) => (day, seconds(time)?.0),
+            Some((day, time)) => (day, parse_seconds(time)?.0),
             None => (text, 2 * 3600),
         };
         let number = |text: &str| text.parse::<u16>().ok().map(i64::from);
-        let day = if let Some(of_week) = day.strip_prefix('M') {
-            let mut parts = of_week.split('.').map(number);
+        let day = if let Some(weekday_spec) = day.strip_prefix('M') {
+            let mut parts = weekday_spec.split('.').map(number);
             let (month, week, day) = (parts.next()??, parts.next()??, parts.next()??);
             ((1..=12).contains(&month) && (1..=5).contains(&week) && day < 7)
                 .then_some(Day::Weekday(month, week, day))?
-        } else if let Some(of_year) = day.strip_prefix('J') {
-            Day::Julian(number(of_year)?)
+        } else if let Some(julian_day) = day.strip_prefix('J') {
+            Day::Julian(number(julian_day)?)
         } else {
             Day::Ordinal(number(day)?)
         };
@@ -195,8 +199,8 @@ impl Change {
                 let next = if month == 12 { days_before(year + 1, 1) } else { days_before(year, month + 1) };
                 // 1970-01-01 was a Thursday.
                 let ahead = (day - (first + 4)).rem_euclid(7);
-                let found = first + ahead + (week - 1) * 7;
-                if found < next { found } else { found - 7 }
+                let candidate = first + ahead + (week - 1) * 7;
+                if candidate < next { candidate } else { candidate - 7 }
             }
         };
         day * 86_400 + self.second
@@ -209,13 +213,16 @@ fn is_leap(year: i64) -> bool {
 
 /// Returns the number of days from 1970-01-01 to the first day of the month.
 fn days_before(year: i64, month: i64) -> i64 {
-    const BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
+    const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let last = year - 1;
     let leaps = last.div_euclid(4) - last.div_euclid(100) + last.div_euclid(400) - 477;
-    (year - 1970) * 365 + leaps + BEFORE[month as usize - 1] + i64::from(month > 2 && is_leap(year))
+    (year - 1970) * 365
+        + leaps
+        + DAYS_BEFORE_MONTH[month as usize - 1]
+        + i64::from(month > 2 && is_leap(year))
 }
 
-fn year_of(day: i64) -> i64 {
+fn year_from_days(day: i64) -> i64 {
     let mut year = 1970 + day.div_euclid(366).min(day.div_euclid(365));
     while days_before(year + 1, 1) <= day {
         year += 1;
@@ -228,12 +235,12 @@ mod tests {
     use super::*;
 
     fn check(rule: &str, time: i64, hours: f64) {
-        let rules = Rules::of_footer(rule).unwrap_or_else(|| panic!("{rule}"));
+        let rules = ZoneRules::from_footer(rule).unwrap_or_else(|| panic!("{rule}"));
         assert_eq!(rules.offset_at(time) as f64 / 3600.0, hours, "{rule} at {time}");
     }
 
     #[test]
-    fn the_rule_for_all_later_years_is_followed() {
+    fn footer_rule_gives_offsets_for_later_years() {
         const JULY_2030: i64 = 1_909_000_000;
         const JANUARY_2030: i64 = 1_894_000_000;
         check("<-07>7", JULY_2030, -7.0);
@@ -249,12 +256,12 @@ mod tests {
         check("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_199, 1.0);
         check("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_200, 2.0);
         for rule in ["", "X", "EST5EDT", "EST5EDT,M13.1.0,M1.1.0", "EST5EDT,M3.2.0", "<x"] {
-            assert_eq!(Yearly::parse(rule), None, "{rule}");
+            assert_eq!(PosixTz::parse(rule), None, "{rule}");
         }
     }
 
     #[test]
-    fn what_is_no_zone_file_is_refused() {
+    fn invalid_zone_files_are_rejected() {
         let header = |version: u8, counts: [u32; 6]| {
             let mut bytes = [b"TZif".as_slice(), &[version], &[0; 15]].concat();
             counts.iter().for_each(|count| bytes.extend(count.to_be_bytes()));
@@ -262,11 +269,11 @@ mod tests {
         };
         let empty = [header(b'2', [0, 0, 0, 0, 1, 0]), vec![0; 6]].concat();
         let file = [empty.as_slice(), &empty, b"\n<-07>7\n"].concat();
-        assert_eq!(Rules::read(&file).map(|rules| rules.offset_at(0)), Some(-25_200));
+        assert_eq!(ZoneRules::parse(&file).map(|rules| rules.offset_at(0)), Some(-25_200));
         for end in 0..file.len() - 9 {
-            assert_eq!(Rules::read(&file[..end]), None, "{end}");
+            assert_eq!(ZoneRules::parse(&file[..end]), None, "{end}");
         }
-        assert_eq!(Rules::read(&header(b'2', [u32::MAX; 6])), None);
-        assert_eq!(Rules::read(&header(0, [0; 6])), None);
+        assert_eq!(ZoneRules::parse(&header(b'2', [u32::MAX; 6])), None);
+        assert_eq!(ZoneRules::parse(&header(0, [0; 6])), None);
     }
 }

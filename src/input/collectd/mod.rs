@@ -28,15 +28,15 @@ use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::Runtime;
 
 use self::auth_file::AuthFile;
-use self::protection::{Level, Protection};
-use super::batch::{Batches, add};
-use super::udp::Source;
+use self::protection::{SecurityLevel, SecurityPolicy};
+use super::batch::{Batcher, add};
+use super::udp::DatagramSource;
 
 pub mod auth_file;
 pub mod protection;
 
 /// The delay after a failed receive, so that a broken socket does not keep a core busy.
-const ERROR_WAIT: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The maximum expanded size of one datagram's points. The identifier is repeated for every value, so a small
 /// datagram could expand a thousandfold. collectd's largest datagrams expand to a few hundred KiB.
@@ -46,13 +46,13 @@ const POINTS_BYTES_MAX: usize = 1 << 20;
 const VALUES_MAX: usize = 256;
 
 /// The maximum number of unknown types to log, because a sender can invent any number of them.
-const TOLD_MAX: usize = 100;
+const LOGGED_TYPES_MAX: usize = 100;
 
 /// The data source names of each type, from `types.db`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Types(HashMap<Text, Vec<Text>>);
+pub struct TypesDb(HashMap<ByteString, Vec<ByteString>>);
 
-impl Types {
+impl TypesDb {
     /// Adds the entries of a `types.db` file: `type  name:KIND:min:max, name:KIND:min:max`.
     pub fn add(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -64,13 +64,13 @@ impl Types {
     }
 
     /// Returns the data source names of a type, or an empty slice if the type is unknown.
-    fn names(&self, of: &[u8]) -> &[Text] {
-        self.0.get(of).map_or(&[], Vec::as_slice)
+    fn names(&self, type_name: &[u8]) -> &[ByteString] {
+        self.0.get(type_name).map_or(&[], Vec::as_slice)
     }
 }
 
 /// Returns a fallback name for value `at` of `count`, used when `types.db` lists too few names.
-fn name_by_position(at: usize, count: usize) -> Text {
+fn name_by_position(at: usize, count: usize) -> ByteString {
     if count == 1 { b"value".to_vec() } else { at.to_string().into_bytes() }
 }
 
@@ -87,10 +87,10 @@ pub struct CollectdCounters {
 /// The parsing and security settings of a listener.
 #[derive(Clone, Default)]
 pub struct Settings {
-    pub types: Types,
+    pub types: TypesDb,
     /// If true, all values of a part become fields of a single point.
-    pub joins: bool,
-    pub protection: Protection,
+    pub join_values: bool,
+    pub security: SecurityPolicy,
 }
 
 /// The per-core state of a collectd listener.
@@ -98,23 +98,23 @@ pub struct CollectdInput {
     pub settings: RefCell<Settings>,
     /// The source of the users in `settings`.
     pub auth_file: AuthFile,
-    pub batches: Rc<Batches>,
+    pub batches: Rc<Batcher>,
     pub runtime: Runtime,
     pub counters: CollectdCounters,
     /// Types already logged as missing from `types.db`.
-    pub told_of: RefCell<Vec<Vec<u8>>>,
+    pub logged_types: RefCell<Vec<Vec<u8>>>,
 }
 
 impl CollectdInput {
     /// Receives datagrams until `stop` completes.
-    pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
+    pub async fn receive<S: DatagramSource>(&self, source: S, stop: impl Future<Output = ()>) {
         let receiving = async {
             let mut datagrams = Datagrams::default();
             loop {
                 match source.receive_many(&mut datagrams).await {
                     Ok(_) => {
                         for (from, datagram) in datagrams.iter() {
-                            self.take(from, datagram).await;
+                            self.handle_datagram(from, datagram).await;
                             // Yield, because the largest datagrams take almost a millisecond to process.
                             futures_lite::future::yield_now().await;
                         }
@@ -122,79 +122,79 @@ impl CollectdInput {
                     Err(error) => {
                         add(&self.counters.receive_errors, 1);
                         tracing::warn!(%error, "failed to receive a collectd datagram");
-                        self.runtime.sleep(ERROR_WAIT).await;
+                        self.runtime.sleep(ERROR_BACKOFF).await;
                     }
                 }
             }
         };
         futures_lite::future::or(receiving, stop).await;
-        self.batches.hand_over().await;
+        self.batches.flush().await;
     }
 
-    async fn take(&self, from: Peer, datagram: &[u8]) {
+    async fn handle_datagram(&self, from: Peer, datagram: &[u8]) {
         add(&self.counters.bytes, datagram.len() as u64);
-        if let Some(users) = self.auth_file.changed(&self.runtime).await {
-            self.settings.borrow_mut().protection.users = users;
+        if let Some(users) = self.auth_file.reload_if_changed(&self.runtime).await {
+            self.settings.borrow_mut().security.users = users;
         }
-        let mut reader = Reader { now: self.runtime.wall_ns(), ..Reader::default() };
-        if reader.read(datagram, &self.settings.borrow(), Level::None).is_none() {
+        let mut decoder = Decoder { now: self.runtime.wall_ns(), ..Decoder::default() };
+        if decoder.read(datagram, &self.settings.borrow(), SecurityLevel::None).is_none() {
             add(&self.counters.datagrams_bad, 1);
             return;
         }
-        add(&self.counters.points, reader.readings.len() as u64);
-        add(&self.counters.points_invalid, reader.invalid);
-        if let Some(kind) = reader.unnamed {
-            self.tell_of_unnamed(kind);
+        add(&self.counters.points, decoder.decoded.len() as u64);
+        add(&self.counters.points_invalid, decoder.invalid);
+        if let Some(type_name) = decoder.unknown_type {
+            self.warn_unknown_type(type_name);
         }
-        for reading in &reader.readings {
-            self.batches.add(from, |points| reading.put(points)).await;
+        for point in &decoder.decoded {
+            self.batches.add(from, |points| point.add_to(points)).await;
         }
     }
 
     /// Warns once about a type with too few source names. Its values are stored under fallback names, so
     /// fixing `types.db` later starts new series.
-    fn tell_of_unnamed(&self, kind: Text) {
-        let mut told = self.told_of.borrow_mut();
-        if told.len() < TOLD_MAX && !told.contains(&kind) {
-            let name = String::from_utf8_lossy(&kind);
+    fn warn_unknown_type(&self, type_name: ByteString) {
+        let mut logged = self.logged_types.borrow_mut();
+        if logged.len() < LOGGED_TYPES_MAX && !logged.contains(&type_name) {
+            let name = String::from_utf8_lossy(&type_name);
             tracing::warn!(
                 r#type = %name,
                 "types.db is missing names for a collectd type; using fallback names (logged once per type)"
             );
-            told.push(kind);
+            logged.push(type_name);
         }
     }
 }
 
 /// Raw bytes from the wire, not necessarily UTF-8.
-type Text = Vec<u8>;
+type ByteString = Vec<u8>;
 
 /// A collectd identifier, set by the parts that precede a values part.
 #[derive(Clone, Default)]
-struct Names {
-    host: Text,
-    plugin: Text,
-    plugin_instance: Text,
-    kind: Text,
-    kind_instance: Text,
+struct Identifier {
+    host: ByteString,
+    plugin: ByteString,
+    plugin_instance: ByteString,
+    type_name: ByteString,
+    type_instance: ByteString,
 }
 
 /// A decoded point that has not been added to a batch yet.
-struct Reading {
-    names: Rc<Names>,
-    measurement: Text,
-    fields: Vec<(Text, f64)>,
+struct DecodedPoint {
+    identifier: Rc<Identifier>,
+    measurement: ByteString,
+    fields: Vec<(ByteString, f64)>,
     timestamp: i64,
 }
 
-impl Reading {
+impl DecodedPoint {
     fn tags(&self) -> [(&[u8], &[u8]); 4] {
-        let names = &self.names;
+        let identifier = &self.identifier;
         [
-            (b"host", &names.host),
-            (b"instance", &names.plugin_instance),
-            (b"type", &names.kind),
-            (b"type_instance", &names.kind_instance),
+            (b"host", &identifier.host),
+            (b"instance", &identifier.plugin_instance),
+            (b"type", &identifier.type_name),
+            (b"type_instance", &identifier.type_instance),
         ]
     }
 
@@ -205,7 +205,7 @@ impl Reading {
         self.measurement.len() + tags + fields + 20
     }
 
-    fn put(&self, points: &mut Points) {
+    fn add_to(&self, points: &mut Points) {
         let series = points.series(&self.measurement, self.tags());
         let fields = self.fields.iter().map(|(name, value)| (name.as_slice(), Value::Float(*value)));
         points.add(series, self.timestamp, fields);
@@ -214,42 +214,42 @@ impl Reading {
 
 /// The decoding state for one datagram.
 #[derive(Default)]
-struct Reader {
+struct Decoder {
     now: i64,
-    names: Rc<Names>,
+    identifier: Rc<Identifier>,
     time: Option<i64>,
-    readings: Vec<Reading>,
+    decoded: Vec<DecodedPoint>,
     /// The approximate size of `decoded` as line protocol.
     bytes: usize,
     invalid: u64,
     /// The first type seen with more values than data source names.
-    unnamed: Option<Text>,
+    unknown_type: Option<ByteString>,
 }
 
-impl Reader {
+impl Decoder {
     /// Decodes the parts of a datagram, or of a signed or encrypted section.
     ///
     /// Returns `None` if the input is truncated, malformed or fails authentication, or if its points exceed
     /// [`POINTS_BYTES_MAX`]. The caller must then discard the whole datagram.
-    fn read(&mut self, mut bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
-        let asked = &settings.protection;
+    fn read(&mut self, mut bytes: &[u8], settings: &Settings, level: SecurityLevel) -> Option<()> {
+        let security = &settings.security;
         while !bytes.is_empty() {
-            let (kind, rest) = bytes.split_first_chunk::<2>()?;
+            let (part_type, rest) = bytes.split_first_chunk::<2>()?;
             let (length, _) = rest.split_first_chunk::<2>()?;
             let length = usize::from(u16::from_be_bytes(*length));
             let body = bytes.get(4..length)?;
             bytes = &bytes[length..];
-            match u16::from_be_bytes(*kind) {
-                0 => Rc::make_mut(&mut self.names).host = text(body)?,
-                1 => self.time = number(body)?.checked_mul(1_000_000_000)?.try_into().ok(),
-                2 => Rc::make_mut(&mut self.names).plugin = text(body)?,
-                3 => Rc::make_mut(&mut self.names).plugin_instance = text(body)?,
-                4 => Rc::make_mut(&mut self.names).kind = text(body)?,
-                5 => Rc::make_mut(&mut self.names).kind_instance = text(body)?,
+            match u16::from_be_bytes(*part_type) {
+                0 => Rc::make_mut(&mut self.identifier).host = parse_string(body)?,
+                1 => self.time = parse_u64(body)?.checked_mul(1_000_000_000)?.try_into().ok(),
+                2 => Rc::make_mut(&mut self.identifier).plugin = parse_string(body)?,
+                3 => Rc::make_mut(&mut self.identifier).plugin_instance = parse_string(body)?,
+                4 => Rc::make_mut(&mut self.identifier).type_name = parse_string(body)?,
+                5 => Rc::make_mut(&mut self.identifier).type_instance = parse_string(body)?,
                 6 => {
-                    let values = values(body)?;
-                    if level >= asked.level {
-                        self.points(&values, &settings.types, settings.joins);
+                    let values = parse_values(body)?;
+                    if level >= security.level {
+                        self.add_values(&values, &settings.types, settings.join_values);
                     } else {
                         self.invalid += values.len() as u64;
                     }
@@ -258,17 +258,17 @@ impl Reader {
                     }
                 }
                 8 => {
-                    let time = (u128::from(number(body)?) * 1_000_000_000) >> 30;
+                    let time = (u128::from(parse_u64(body)?) * 1_000_000_000) >> 30;
                     self.time = Some(i64::try_from(time).ok()?);
                 }
                 // Allow only one signature per datagram, so that its bytes are not hashed repeatedly.
-                0x0200 if level == Level::None && asked.users.is_signed(body, bytes) => {
-                    return self.read_inner(bytes, settings, Level::Sign);
+                0x0200 if level == SecurityLevel::None && security.users.verify_signature(body, bytes) => {
+                    return self.read_protected(bytes, settings, SecurityLevel::Sign);
                 }
                 // Encrypted parts cannot be nested.
-                0x0210 if level < Level::Encrypt => {
-                    let parts = asked.users.decrypt(body)?;
-                    self.read_inner(&parts, settings, Level::Encrypt)?;
+                0x0210 if level < SecurityLevel::Encrypt => {
+                    let parts = security.users.decrypt(body)?;
+                    self.read_protected(&parts, settings, SecurityLevel::Encrypt)?;
                 }
                 0x0200 | 0x0210 => return None,
                 _ => {}
@@ -278,37 +278,37 @@ impl Reader {
     }
 
     /// Decodes a signed or encrypted section with fresh state, so that identifiers do not leak in or out.
-    fn read_inner(&mut self, bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
+    fn read_protected(&mut self, bytes: &[u8], settings: &Settings, level: SecurityLevel) -> Option<()> {
         let mut inner = Self { now: self.now, bytes: self.bytes, ..Self::default() };
         inner.read(bytes, settings, level)?;
         self.bytes = inner.bytes;
-        self.readings.append(&mut inner.readings);
+        self.decoded.append(&mut inner.decoded);
         self.invalid += inner.invalid;
-        self.unnamed = self.unnamed.take().or(inner.unnamed);
+        self.unknown_type = self.unknown_type.take().or(inner.unknown_type);
         Some(())
     }
 
-    fn points(&mut self, values: &[f64], types: &Types, joins: bool) {
-        let names = types.names(&self.names.kind);
-        if names.len() < values.len() && self.unnamed.is_none() {
-            self.unnamed = Some(self.names.kind.clone());
+    fn add_values(&mut self, values: &[f64], types: &TypesDb, join_values: bool) {
+        let names = types.names(&self.identifier.type_name);
+        if names.len() < values.len() && self.unknown_type.is_none() {
+            self.unknown_type = Some(self.identifier.type_name.clone());
         }
         let name = |at| names.get(at).cloned().unwrap_or_else(|| name_by_position(at, values.len()));
-        let good = |(_, value): &(usize, &f64)| value.is_finite();
-        let named: Vec<(Text, f64)> =
-            values.iter().enumerate().filter(good).map(|(at, value)| (name(at), *value)).collect();
+        let is_finite = |(_, value): &(usize, &f64)| value.is_finite();
+        let named: Vec<(ByteString, f64)> =
+            values.iter().enumerate().filter(is_finite).map(|(at, value)| (name(at), *value)).collect();
         self.invalid += (values.len() - named.len()) as u64;
-        if joins {
-            self.point(self.names.plugin.clone(), named);
+        if join_values {
+            self.add_point(self.identifier.plugin.clone(), named);
             return;
         }
         for (name, value) in named {
-            let measurement = [&self.names.plugin, b"_".as_slice(), &name].concat();
-            self.point(measurement, vec![(b"value".to_vec(), value)]);
+            let measurement = [&self.identifier.plugin, b"_".as_slice(), &name].concat();
+            self.add_point(measurement, vec![(b"value".to_vec(), value)]);
         }
     }
 
-    fn point(&mut self, measurement: Text, fields: Vec<(Text, f64)>) {
+    fn add_point(&mut self, measurement: ByteString, fields: Vec<(ByteString, f64)>) {
         if self.bytes > POINTS_BYTES_MAX {
             return;
         }
@@ -317,23 +317,23 @@ impl Reader {
             self.invalid += 1;
             return;
         }
-        let reading = Reading { names: Rc::clone(&self.names), measurement, fields, timestamp };
-        self.bytes += reading.bytes();
-        self.readings.push(reading);
+        let point = DecodedPoint { identifier: Rc::clone(&self.identifier), measurement, fields, timestamp };
+        self.bytes += point.bytes();
+        self.decoded.push(point);
     }
 }
 
 /// Parses a NUL-terminated string.
-fn text(body: &[u8]) -> Option<Text> {
+fn parse_string(body: &[u8]) -> Option<ByteString> {
     body.strip_suffix(&[0]).map(<[u8]>::to_vec)
 }
 
-fn number(body: &[u8]) -> Option<u64> {
+fn parse_u64(body: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(body.try_into().ok()?))
 }
 
 /// Parses a values part: a count (u16), one type byte per value, then eight bytes per value.
-fn values(body: &[u8]) -> Option<Vec<f64>> {
+fn parse_values(body: &[u8]) -> Option<Vec<f64>> {
     let (count, rest) = body.split_first_chunk::<2>()?;
     let count = usize::from(u16::from_be_bytes(*count));
     if count > VALUES_MAX {
@@ -362,7 +362,7 @@ mod tests {
     use proptest::prelude::*;
     use ring::{digest, hmac};
 
-    use super::super::batch::text_of;
+    use super::super::batch::to_lines;
     use super::protection::Users;
     use super::*;
 
@@ -378,35 +378,35 @@ mod tests {
                              e3ac5a810cf96ef47030dc2cf5133b665b13";
     const POINT: &str = "load_value,host=h,type=load value=1.5 1500000000000000000";
 
-    fn bytes(hex: &str) -> Vec<u8> {
+    fn from_hex(hex: &str) -> Vec<u8> {
         let digits = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(digits).collect()
     }
 
     /// Returns settings that require `level` and have the single user `alice`.
-    fn asking(level: Level) -> Settings {
+    fn requiring(level: SecurityLevel) -> Settings {
         let users = Users::parse(b"alice: w0nderl4nd\n").unwrap();
-        Settings { protection: Protection { level, users }, ..Settings::default() }
+        Settings { security: SecurityPolicy { level, users }, ..Settings::default() }
     }
 
     /// Returns the decoded lines (`None` if the datagram is rejected) and the number of dropped values.
     fn read(datagram: &[u8], settings: &Settings) -> (Option<Vec<String>>, u64) {
-        let (mut reader, mut points) = (Reader::default(), Points::default());
-        let read = reader.read(datagram, settings, Level::None);
-        reader.readings.iter().for_each(|reading| reading.put(&mut points));
-        (read.map(|()| text_of(&points)), reader.invalid)
+        let (mut decoder, mut points) = (Decoder::default(), Points::default());
+        let read = decoder.read(datagram, settings, SecurityLevel::None);
+        decoder.decoded.iter().for_each(|point| point.add_to(&mut points));
+        (read.map(|()| to_lines(&points)), decoder.invalid)
     }
 
     fn signed(user: &str, password: &str, rest: &[u8]) -> Vec<u8> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
-        let code = hmac::sign(&key, &[user.as_bytes(), rest].concat());
-        [part(0x0200, &[code.as_ref(), user.as_bytes()].concat()), rest.to_vec()].concat()
+        let mac = hmac::sign(&key, &[user.as_bytes(), rest].concat());
+        [part(0x0200, &[mac.as_ref(), user.as_bytes()].concat()), rest.to_vec()].concat()
     }
 
     fn encrypted(user: &str, password: &str, parts: &[u8]) -> Vec<u8> {
         let key: [u8; 32] = digest::digest(&digest::SHA256, password.as_bytes()).as_ref().try_into().unwrap();
-        let sum = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts);
-        let mut text = [sum.as_ref(), parts].concat();
+        let checksum = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts);
+        let mut text = [checksum.as_ref(), parts].concat();
         ofb::Ofb::<aes::Aes256>::new(&key.into(), &[7; 16].into()).apply_keystream(&mut text);
         part(0x0210, &[&(user.len() as u16).to_be_bytes()[..], user.as_bytes(), &[7; 16], &text].concat())
     }
@@ -418,7 +418,8 @@ mod tests {
 
     fn datagram() -> Vec<u8> {
         let load = [&2u16.to_be_bytes()[..], &[1, 2], &1.5f64.to_le_bytes(), &(-3i64).to_be_bytes()].concat();
-        let odd = [&2u16.to_be_bytes()[..], &[0, 1], &7u64.to_be_bytes(), &f64::NAN.to_le_bytes()].concat();
+        let with_nan =
+            [&2u16.to_be_bytes()[..], &[0, 1], &7u64.to_be_bytes(), &f64::NAN.to_le_bytes()].concat();
         [
             part(0, b"h 1\0"),
             part(8, &((1_500_000_000u64 << 30) + (1 << 29)).to_be_bytes()),
@@ -428,23 +429,23 @@ mod tests {
             part(1, &1_500_000_001u64.to_be_bytes()),
             part(3, b"0\0"),
             part(5, b"x\0"),
-            part(6, &odd),
+            part(6, &with_nan),
             part(0x0100, b"a message\0"),
         ]
         .concat()
     }
 
-    fn check(joins: bool, want: &[&str]) {
-        let mut types = Types::default();
+    fn check(join_values: bool, want: &[&str]) {
+        let mut types = TypesDb::default();
         types.add("# comment\npair  rx:GAUGE:0:U, tx:DERIVE:0:U\n");
-        let settings = Settings { types, joins, ..Settings::default() };
+        let settings = Settings { types, join_values, ..Settings::default() };
         let (lines, invalid) = read(&datagram(), &settings);
         assert_eq!(lines.unwrap(), want);
         assert_eq!(invalid, 1, "NaN should be counted as invalid");
     }
 
     #[test]
-    fn values_become_points_each_or_joined() {
+    fn values_become_separate_or_joined_points() {
         check(
             false,
             &[
@@ -463,83 +464,88 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_whose_points_are_far_longer_than_itself_is_refused() {
+    fn datagram_that_expands_too_much_is_rejected() {
         let value = part(6, &[&[0, 1, 1][..], &2f64.to_le_bytes()].concat());
-        let named = |name: usize, values: usize| {
-            [part(0, &[vec![b'h'; name], vec![0]].concat()), part(2, b"p\0"), value.repeat(values)].concat()
+        let build = |host_len: usize, value_count: usize| {
+            [part(0, &[vec![b'h'; host_len], vec![0]].concat()), part(2, b"p\0"), value.repeat(value_count)]
+                .concat()
         };
-        assert_eq!(read(&named(100, 2_000), &Settings::default()).0.unwrap().len(), 2_000);
-        let long = named(20_000, 100);
+        assert_eq!(read(&build(100, 2_000), &Settings::default()).0.unwrap().len(), 2_000);
+        let long = build(20_000, 100);
         assert_eq!(read(&long, &Settings::default()).0, None);
         // The limit applies to the sum of all encrypted parts.
-        let piece = encrypted("alice", "w0nderl4nd", &named(10_000, 60));
-        assert_eq!(read(&piece, &asking(Level::None)).0.unwrap().len(), 60);
-        assert_eq!(read(&piece.repeat(2), &asking(Level::None)).0, None);
-        let mut reader = Reader::default();
-        assert_eq!(reader.read(&long, &Settings::default(), Level::None), None);
-        assert!(reader.bytes <= POINTS_BYTES_MAX + 21_000, "decoding should stop at the limit");
+        let encrypted_part = encrypted("alice", "w0nderl4nd", &build(10_000, 60));
+        assert_eq!(read(&encrypted_part, &requiring(SecurityLevel::None)).0.unwrap().len(), 60);
+        assert_eq!(read(&encrypted_part.repeat(2), &requiring(SecurityLevel::None)).0, None);
+        let mut decoder = Decoder::default();
+        assert_eq!(decoder.read(&long, &Settings::default(), SecurityLevel::None), None);
+        assert!(decoder.bytes <= POINTS_BYTES_MAX + 21_000, "decoding should stop at the limit");
     }
 
     #[test]
-    fn cut_datagrams_are_refused() {
-        let whole = datagram();
-        assert_eq!(read(&whole[..whole.len() - 1], &Settings::default()).0, None);
+    fn truncated_datagrams_are_rejected() {
+        let complete = datagram();
+        assert_eq!(read(&complete[..complete.len() - 1], &Settings::default()).0, None);
         assert_eq!(read(&[0, 0, 0, 0], &Settings::default()).0, None);
     }
 
     #[test]
-    fn what_a_user_has_signed_or_encrypted_is_taken() {
-        let settings = asking(Level::None);
+    fn signed_and_encrypted_data_is_accepted() {
+        let settings = requiring(SecurityLevel::None);
         for datagram in [PLAIN, SIGNED, ENCRYPTED] {
-            assert_eq!(read(&bytes(datagram), &settings), (Some(vec![POINT.to_owned()]), 0));
+            assert_eq!(read(&from_hex(datagram), &settings), (Some(vec![POINT.to_owned()]), 0));
         }
         assert_eq!(
-            signed("alice", "w0nderl4nd", &bytes(PLAIN)),
-            bytes(SIGNED),
+            signed("alice", "w0nderl4nd", &from_hex(PLAIN)),
+            from_hex(SIGNED),
             "the test signer should match the reference datagram"
         );
     }
 
     #[test]
-    fn with_a_byte_changed_it_is_refused() {
-        let settings = asking(Level::None);
-        for good in [bytes(SIGNED), bytes(ENCRYPTED)] {
+    fn tampered_datagrams_are_rejected() {
+        let settings = requiring(SecurityLevel::None);
+        for valid in [from_hex(SIGNED), from_hex(ENCRYPTED)] {
             // Leave the part type intact. An unknown part is skipped, and the signed data then reads as
             // plaintext.
-            for at in 2..good.len() {
+            for at in 2..valid.len() {
                 for bit in 0..8 {
-                    let mut changed = good.clone();
+                    let mut changed = valid.clone();
                     changed[at] ^= 1 << bit;
                     assert_eq!(read(&changed, &settings).0, None, "byte {at}, bit {bit}");
                 }
             }
-            for length in 1..good.len() {
-                assert_eq!(read(&good[..length], &settings).0, None, "truncated to {length}");
+            for length in 1..valid.len() {
+                assert_eq!(read(&valid[..length], &settings).0, None, "truncated to {length}");
             }
         }
     }
 
     #[test]
-    fn a_wrong_password_and_an_unknown_user_are_refused() {
-        let plain = bytes(PLAIN);
+    fn wrong_password_and_unknown_user_are_rejected() {
+        let plain = from_hex(PLAIN);
         for (user, password) in
             [("alice", "wonderland"), ("alice", ""), ("bob", "w0nderl4nd"), ("", "w0nderl4nd")]
         {
             for datagram in [signed(user, password, &plain), encrypted(user, password, &plain)] {
-                assert_eq!(read(&datagram, &asking(Level::None)), (None, 0), "{user} {password}");
+                assert_eq!(read(&datagram, &requiring(SecurityLevel::None)), (None, 0), "{user} {password}");
             }
         }
         for datagram in [SIGNED, ENCRYPTED] {
-            assert_eq!(read(&bytes(datagram), &Settings::default()), (None, 0), "no users are configured");
+            assert_eq!(read(&from_hex(datagram), &Settings::default()), (None, 0), "no users are configured");
         }
     }
 
     #[test]
-    fn data_protected_less_than_asked_is_dropped() {
-        let taken = [(Level::None, [1, 1, 1]), (Level::Sign, [0, 1, 1]), (Level::Encrypt, [0, 0, 1])];
-        for (level, counts) in taken {
+    fn data_below_the_security_level_is_dropped() {
+        let cases = [
+            (SecurityLevel::None, [1, 1, 1]),
+            (SecurityLevel::Sign, [0, 1, 1]),
+            (SecurityLevel::Encrypt, [0, 0, 1]),
+        ];
+        for (level, counts) in cases {
             for (datagram, count) in [PLAIN, SIGNED, ENCRYPTED].iter().zip(counts) {
-                let (lines, dropped) = read(&bytes(datagram), &asking(level));
+                let (lines, dropped) = read(&from_hex(datagram), &requiring(level));
                 assert_eq!(
                     (lines.unwrap().len(), dropped),
                     (count, 1 - count as u64),
@@ -550,45 +556,48 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_an_encrypted_part_is_plain_again() {
-        let datagram = [bytes(ENCRYPTED), bytes(PLAIN), bytes(ENCRYPTED)].concat();
-        assert_eq!(read(&datagram, &asking(Level::None)).0.unwrap().len(), 3);
-        for level in [Level::Sign, Level::Encrypt] {
-            let (lines, dropped) = read(&datagram, &asking(level));
+    fn parts_after_an_encrypted_part_are_plaintext() {
+        let datagram = [from_hex(ENCRYPTED), from_hex(PLAIN), from_hex(ENCRYPTED)].concat();
+        assert_eq!(read(&datagram, &requiring(SecurityLevel::None)).0.unwrap().len(), 3);
+        for level in [SecurityLevel::Sign, SecurityLevel::Encrypt] {
+            let (lines, dropped) = read(&datagram, &requiring(level));
             assert_eq!((lines.unwrap().len(), dropped), (2, 1), "{level:?}");
         }
-        let inside = signed("alice", "w0nderl4nd", &datagram);
+        let signed_datagram = signed("alice", "w0nderl4nd", &datagram);
         assert_eq!(
-            read(&inside, &asking(Level::Sign)).0.unwrap().len(),
+            read(&signed_datagram, &requiring(SecurityLevel::Sign)).0.unwrap().len(),
             3,
             "the signature covers every part"
         );
-        assert_eq!(read(&inside, &asking(Level::Encrypt)).0.unwrap().len(), 2);
+        assert_eq!(read(&signed_datagram, &requiring(SecurityLevel::Encrypt)).0.unwrap().len(), 2);
     }
 
     #[test]
-    fn names_do_not_cross_a_protection() {
+    fn identifiers_do_not_cross_security_boundaries() {
         let other = [part(0, b"other\0"), part(3, b"0\0")].concat();
         for protected in [SIGNED, ENCRYPTED] {
-            let datagram = [other.clone(), bytes(protected)].concat();
-            assert_eq!(read(&datagram, &asking(Level::Sign)).0.unwrap(), [POINT]);
+            let datagram = [other.clone(), from_hex(protected)].concat();
+            assert_eq!(read(&datagram, &requiring(SecurityLevel::Sign)).0.unwrap(), [POINT]);
         }
         let value = part(6, &[&[0, 1, 1][..], &2f64.to_le_bytes()].concat());
-        let datagram = [part(1, &1u64.to_be_bytes()), part(2, b"p\0"), bytes(ENCRYPTED), value].concat();
-        assert_eq!(read(&datagram, &asking(Level::None)).0.unwrap(), [POINT, "p_value value=2 1000000000"]);
+        let datagram = [part(1, &1u64.to_be_bytes()), part(2, b"p\0"), from_hex(ENCRYPTED), value].concat();
+        assert_eq!(
+            read(&datagram, &requiring(SecurityLevel::None)).0.unwrap(),
+            [POINT, "p_value value=2 1000000000"]
+        );
     }
 
     #[test]
-    fn a_protection_inside_its_like_is_refused() {
-        let (user, password, plain) = ("alice", "w0nderl4nd", bytes(PLAIN));
+    fn only_encrypted_inside_signed_may_be_nested() {
+        let (user, password, plain) = ("alice", "w0nderl4nd", from_hex(PLAIN));
         let (sign, encrypt) =
             (|inner: &[u8]| signed(user, password, inner), |inner: &[u8]| encrypted(user, password, inner));
         for datagram in [sign(&sign(&plain)), encrypt(&encrypt(&plain)), encrypt(&sign(&plain))] {
-            assert_eq!(read(&datagram, &asking(Level::None)).0, None);
+            assert_eq!(read(&datagram, &requiring(SecurityLevel::None)).0, None);
         }
-        assert_eq!(read(&sign(&encrypt(&plain)), &asking(Level::Encrypt)).0.unwrap(), [POINT]);
+        assert_eq!(read(&sign(&encrypt(&plain)), &requiring(SecurityLevel::Encrypt)).0.unwrap(), [POINT]);
         assert_eq!(
-            read(&encrypt(&[]), &asking(Level::Encrypt)),
+            read(&encrypt(&[]), &requiring(SecurityLevel::Encrypt)),
             (Some(vec![]), 0),
             "an empty encrypted part is valid"
         );
@@ -596,7 +605,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(
+        fn arbitrary_bytes_do_not_panic(
             bytes in proptest::collection::vec(any::<u8>(), 0..400), framing in 0..6, cut in 0usize..500,
         ) {
             let (user, password) = ("alice", "w0nderl4nd");
@@ -609,9 +618,9 @@ mod tests {
                 4 => part(0x0200, &bytes),
                 _ => part(0x0210, &[&[0, 5][..], user.as_bytes(), &bytes].concat()),
             };
-            let _ = Reader::default().read(&datagram, &asking(Level::None), Level::None);
+            let _ = Decoder::default().read(&datagram, &requiring(SecurityLevel::None), SecurityLevel::None);
             datagram.truncate(cut);
-            let _ = Reader::default().read(&datagram, &asking(Level::None), Level::None);
+            let _ = Decoder::default().read(&datagram, &requiring(SecurityLevel::None), SecurityLevel::None);
         }
     }
 }

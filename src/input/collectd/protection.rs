@@ -22,14 +22,14 @@ use ring::{digest, hmac};
 
 /// A collectd security level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum SecurityLevel {
     #[default]
     None,
     Sign,
     Encrypt,
 }
 
-impl Level {
+impl SecurityLevel {
     /// Parses a `security-level` value.
     pub fn from_token(token: &str) -> Option<Self> {
         match token {
@@ -43,9 +43,9 @@ impl Level {
 
 /// The security requirements of a listener.
 #[derive(Clone, Default)]
-pub struct Protection {
+pub struct SecurityPolicy {
     /// Data below this level is dropped.
-    pub level: Level,
+    pub level: SecurityLevel,
     pub users: Users,
 }
 
@@ -78,7 +78,7 @@ impl Users {
             let parts = colon.map(|colon| (line[..colon].trim_ascii(), line[colon + 1..].trim_ascii()));
             match parts {
                 Some((user, password)) if !user.is_empty() && !password.is_empty() => {
-                    users.insert(user.to_vec(), Keys::of(password));
+                    users.insert(user.to_vec(), Keys::from_password(password));
                 }
                 _ => return Err(format!("line {} is not `user: password`", at + 1)),
             }
@@ -91,11 +91,11 @@ impl Users {
 
     /// Returns true if `signature`, the body of a signature part, is a known user's valid signature of
     /// `rest`.
-    pub fn is_signed(&self, signature: &[u8], rest: &[u8]) -> bool {
-        let Some((code, user)) = signature.split_first_chunk::<32>() else { return false };
+    pub fn verify_signature(&self, signature: &[u8], rest: &[u8]) -> bool {
+        let Some((mac, user)) = signature.split_first_chunk::<32>() else { return false };
         let Some(keys) = self.0.get(user) else { return false };
         // Compares in constant time.
-        hmac::verify(&keys.signing, &[user, rest].concat(), code).is_ok()
+        hmac::verify(&keys.signing, &[user, rest].concat(), mac).is_ok()
     }
 
     /// Decrypts the body of an encrypted part and returns the nested parts. Returns `None` if the body is
@@ -107,15 +107,15 @@ impl Users {
         let keys = self.0.get(user)?;
         let mut plain = encrypted.to_vec();
         Ofb::<Aes256>::new(&keys.encryption.into(), &(*iv).into()).apply_keystream(&mut plain);
-        let (sum, parts) = plain.split_first_chunk::<20>()?;
+        let (checksum, parts) = plain.split_first_chunk::<20>()?;
         // The listener never responds, so a variable-time comparison leaks nothing.
-        let is_whole = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts).as_ref() == sum;
-        is_whole.then(|| plain.split_off(20))
+        let is_valid = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts).as_ref() == checksum;
+        is_valid.then(|| plain.split_off(20))
     }
 }
 
 impl Keys {
-    fn of(password: &[u8]) -> Self {
+    fn from_password(password: &[u8]) -> Self {
         let mut encryption = [0; 32];
         encryption.copy_from_slice(digest::digest(&digest::SHA256, password).as_ref());
         Self { signing: hmac::Key::new(hmac::HMAC_SHA256, password), encryption }
@@ -131,22 +131,23 @@ mod tests {
     }
 
     #[test]
-    fn an_auth_file_is_users_with_their_passwords() {
+    fn auth_file_parses_users_and_passwords() {
         let text = b"# who may send\n\n  alice: w0nderl4nd\r\nbob:\tbu1:der#\n\xff : \xfe\nbob: last";
         let users = Users::parse(text).unwrap();
-        let same = |user: &[u8], password| users.0[user].encryption == Keys::of(password).encryption;
+        let same =
+            |user: &[u8], password| users.0[user].encryption == Keys::from_password(password).encryption;
         assert_eq!(users.0.len(), 3);
         assert!(same(b"alice", b"w0nderl4nd") && same(b"bob", b"last") && same(b"\xff", b"\xfe"));
         let users = Users::parse(b"bob:\tbu1:der#").unwrap();
         assert_eq!(
             users.0[&b"bob"[..]].encryption,
-            Keys::of(b"bu1:der#").encryption,
+            Keys::from_password(b"bu1:der#").encryption,
             "the first colon ends the user"
         );
     }
 
     #[test]
-    fn a_line_of_an_auth_file_that_names_no_user_is_told_by_its_number() {
+    fn malformed_auth_file_line_is_reported_by_number() {
         for line in ["secret", "alice:", ": secret", ":"] {
             assert_eq!(error(&format!("# c\nbob: b\n{line}\n")), "line 3 is not `user: password`");
         }
@@ -155,9 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_in_order_of_protection() {
-        let levels = ["none", "sign", "encrypt"].map(|token| Level::from_token(token).unwrap());
-        assert!(levels.is_sorted() && levels == [Level::None, Level::Sign, Level::Encrypt]);
-        assert_eq!((Level::from_token("Sign"), Level::from_token("")), (None, None));
+    fn security_levels_are_ordered_by_strength() {
+        let levels = ["none", "sign", "encrypt"].map(|token| SecurityLevel::from_token(token).unwrap());
+        assert!(
+            levels.is_sorted()
+                && levels == [SecurityLevel::None, SecurityLevel::Sign, SecurityLevel::Encrypt]
+        );
+        assert_eq!((SecurityLevel::from_token("Sign"), SecurityLevel::from_token("")), (None, None));
     }
 }

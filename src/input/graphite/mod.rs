@@ -19,10 +19,10 @@ use tidemark_net::socket::udp::Datagrams;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
-use super::batch::{Batches, add};
-use super::udp::Source;
-use crate::write::rejects::classify::RefusedLine;
-use template::{Named, Templates};
+use super::batch::{Batcher, add};
+use super::udp::DatagramSource;
+use crate::write::rejects::classify::RejectedLine;
+use template::{ParsedPath, Templates};
 
 /// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -31,7 +31,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 const READ_BYTES: usize = 64 << 10;
 
 /// The delay after a failed receive, so that a broken socket does not keep a core busy.
-const ERROR_WAIT: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
@@ -47,19 +47,19 @@ pub struct GraphiteCounters {
 /// The per-core state of a Graphite listener.
 pub struct GraphiteInput {
     pub templates: Templates,
-    pub batches: Rc<Batches>,
+    pub batches: Rc<Batcher>,
     pub runtime: Runtime,
     pub counters: GraphiteCounters,
 }
 
 /// The result of parsing a line.
 #[derive(Debug)]
-enum Line {
+enum ParsedLine {
     /// The parsed path, the value and the timestamp in nanoseconds.
-    Point(Named, f64, i64),
+    Point(ParsedPath, f64, i64),
     /// The value is NaN or infinite and cannot be stored.
     NotFinite,
-    Bad(String),
+    Invalid(String),
 }
 
 impl GraphiteInput {
@@ -67,9 +67,9 @@ impl GraphiteInput {
     pub async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
         add(&self.counters.connections_open_now, 1);
-        let served = self.read(&mut stream).await;
+        let result = self.read(&mut stream).await;
         self.counters.connections_open_now.set(self.counters.connections_open_now.get() - 1);
-        served
+        result
     }
 
     async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
@@ -78,13 +78,13 @@ impl GraphiteInput {
         loop {
             let count = stream.read(&mut chunk).await?;
             if count == 0 {
-                self.lines(from, &bytes).await;
+                self.handle_lines(from, &bytes).await;
                 return Ok(());
             }
             bytes.extend_from_slice(&chunk[..count]);
-            let whole = memchr::memrchr(b'\n', &bytes).map_or(0, |end| end + 1);
-            self.lines(from, &bytes[..whole]).await;
-            bytes.drain(..whole);
+            let complete_len = memchr::memrchr(b'\n', &bytes).map_or(0, |end| end + 1);
+            self.handle_lines(from, &bytes[..complete_len]).await;
+            bytes.drain(..complete_len);
             if bytes.len() > LINE_BYTES_MAX {
                 return Err(io::Error::other("graphite line exceeds the maximum length"));
             }
@@ -92,30 +92,30 @@ impl GraphiteInput {
     }
 
     /// Receives datagrams until `stop` completes.
-    pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
+    pub async fn receive<S: DatagramSource>(&self, source: S, stop: impl Future<Output = ()>) {
         let receiving = async {
             let mut datagrams = Datagrams::default();
             loop {
                 match source.receive_many(&mut datagrams).await {
                     Ok(_) => {
                         for (from, datagram) in datagrams.iter() {
-                            self.lines(from, datagram).await;
+                            self.handle_lines(from, datagram).await;
                         }
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to receive a graphite datagram");
-                        self.runtime.sleep(ERROR_WAIT).await;
+                        self.runtime.sleep(ERROR_BACKOFF).await;
                     }
                 }
             }
         };
         futures_lite::future::or(receiving, stop).await;
-        self.batches.hand_over().await;
+        self.batches.flush().await;
     }
 
-    async fn lines(&self, from: Peer, bytes: &[u8]) {
+    async fn handle_lines(&self, from: Peer, bytes: &[u8]) {
         add(&self.counters.bytes, bytes.len() as u64);
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         for line in bytes.split(|byte| *byte == b'\n') {
             // Concatenated files can have a byte-order mark on any line. No valid path starts with one.
             let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
@@ -123,83 +123,90 @@ impl GraphiteInput {
                 continue;
             }
             add(&self.counters.points, 1);
-            match read_line(&self.templates, line, self.runtime.wall_ns()) {
-                Line::Point(named, value, timestamp) => {
-                    self.batches.add(from, |points| put(points, &named, value, timestamp)).await;
+            match parse_line(&self.templates, line, self.runtime.wall_ns()) {
+                ParsedLine::Point(parsed_path, value, timestamp) => {
+                    self.batches.add(from, |points| add_point(points, &parsed_path, value, timestamp)).await;
                 }
-                Line::NotFinite => add(&self.counters.points_nan, 1),
-                Line::Bad(error) => {
+                ParsedLine::NotFinite => add(&self.counters.points_nan, 1),
+                ParsedLine::Invalid(error) => {
                     add(&self.counters.points_bad, 1);
                     tracing::debug!(error, "failed to parse a graphite line");
-                    refused.push(RefusedLine::new(0, line, error));
+                    rejected.push(RejectedLine::new(0, line, error));
                 }
             }
         }
-        self.batches.refuse(from, self.runtime.wall_ns(), refused);
+        self.batches.record_rejects(from, self.runtime.wall_ns(), rejected);
     }
 }
 
 /// Parses `path value [timestamp]`. `now` is in nanoseconds.
-fn read_line(templates: &Templates, line: &[u8], now: i64) -> Line {
+fn parse_line(templates: &Templates, line: &[u8], now: i64) -> ParsedLine {
     let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
     let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
     let (path, value, time) = match words[..] {
         [path, value] => (path, value, None),
         [path, value, time] => (path, value, Some(time)),
-        _ => return Line::Bad(format!("received {:?} which doesn't have required fields", text(line))),
+        _ => {
+            return ParsedLine::Invalid(format!(
+                "received {:?} which doesn't have required fields",
+                text(line)
+            ));
+        }
     };
     let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<f64>().ok();
     let Some(value) = number(value) else {
-        return Line::Bad(format!(
+        return ParsedLine::Invalid(format!(
             "field \"{}\" value: strconv.ParseFloat: parsing {:?}: invalid syntax",
             text(path),
             text(value)
         ));
     };
     if !value.is_finite() {
-        return Line::NotFinite;
+        return ParsedLine::NotFinite;
     }
     let timestamp = match time.map(number) {
         None | Some(Some(-1.0)) => now,
         // This bound is far outside the storable range, and keeps the arithmetic below from overflowing.
-        Some(Some(seconds)) if seconds.abs() > 1e12 => return Line::Bad("timestamp out of range".to_owned()),
+        Some(Some(seconds)) if seconds.abs() > 1e12 => {
+            return ParsedLine::Invalid("timestamp out of range".to_owned());
+        }
         Some(Some(seconds)) if seconds.is_finite() => {
             // Convert the integer part separately so that it stays exact.
             let nanoseconds = seconds.trunc() as i128 * 1_000_000_000 + (seconds.fract() * 1e9) as i128;
             match i64::try_from(nanoseconds) {
                 Ok(time) if (TIME_MIN..=TIME_MAX).contains(&time) => time,
-                _ => return Line::Bad("timestamp out of range".to_owned()),
+                _ => return ParsedLine::Invalid("timestamp out of range".to_owned()),
             }
         }
         _ => {
             let time = text(time.unwrap_or_default());
-            return Line::Bad(format!("field \"{}\" time: invalid timestamp {time:?}", text(path)));
+            return ParsedLine::Invalid(format!("field \"{}\" time: invalid timestamp {time:?}", text(path)));
         }
     };
-    Line::Point(templates.apply(path), value, timestamp)
+    ParsedLine::Point(templates.apply(path), value, timestamp)
 }
 
-fn put(points: &mut Points, named: &Named, value: f64, timestamp: i64) {
-    let tags = named.tags.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
-    let series = points.series(&named.measurement, tags);
-    points.add(series, timestamp, [(named.field.as_slice(), Value::Float(value))]);
+fn add_point(points: &mut Points, parsed_path: &ParsedPath, value: f64, timestamp: i64) {
+    let tags = parsed_path.tags.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
+    let series = points.series(&parsed_path.measurement, tags);
+    points.add(series, timestamp, [(parsed_path.field.as_slice(), Value::Float(value))]);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::batch::text_of;
+    use super::super::batch::to_lines;
     use super::*;
 
     fn check(line: &str, want: &str) {
         let templates = Templates::new(&["measurement.host".to_owned()], &[], ".").expect("templates");
-        let got = match read_line(&templates, line.as_bytes(), 7) {
-            Line::Point(named, value, timestamp) => {
+        let got = match parse_line(&templates, line.as_bytes(), 7) {
+            ParsedLine::Point(parsed_path, value, timestamp) => {
                 let mut points = Points::default();
-                put(&mut points, &named, value, timestamp);
-                text_of(&points).join("\n")
+                add_point(&mut points, &parsed_path, value, timestamp);
+                to_lines(&points).join("\n")
             }
-            Line::NotFinite => "not finite".to_owned(),
-            Line::Bad(error) => error,
+            ParsedLine::NotFinite => "not finite".to_owned(),
+            ParsedLine::Invalid(error) => error,
         };
         assert_eq!(got, want, "{line}");
     }

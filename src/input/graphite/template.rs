@@ -25,7 +25,7 @@ struct Template {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Templates {
     templates: Vec<Template>,
-    filters: Node,
+    filters: FilterNode,
     /// The index of the template without a filter.
     default: Option<usize>,
     separator: String,
@@ -37,21 +37,21 @@ type Tags = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A node in the trie of filter segments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Node {
-    next: BTreeMap<Vec<u8>, Node>,
+struct FilterNode {
+    children: BTreeMap<Vec<u8>, FilterNode>,
     /// The index of the template whose filter ends at this node.
     template: Option<usize>,
 }
 
 /// The measurement, field and tags extracted from a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
+pub struct ParsedPath {
     pub measurement: Vec<u8>,
     pub field: Vec<u8>,
     pub tags: Tags,
 }
 
-fn tags_of(text: &str) -> Option<Tags> {
+fn parse_tags(text: &str) -> Option<Tags> {
     let pairs = text.split(',').map(|pair| {
         let (key, value) = pair.split_once('=')?;
         (!key.is_empty() && !value.is_empty() && !value.contains('='))
@@ -63,61 +63,62 @@ fn tags_of(text: &str) -> Option<Tags> {
 impl Templates {
     /// Parses the `templates`, `tags` and `separator` settings. The error is a message for the user.
     pub fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, String> {
-        let mut all: Vec<Template> = Vec::new();
+        let mut parsed: Vec<Template> = Vec::new();
         for (position, text) in templates.iter().enumerate() {
             let template = Template::parse(text)?;
-            if all.iter().any(|known| known.filter == template.filter) {
+            if parsed.iter().any(|existing| existing.filter == template.filter) {
                 let filter = template.filter.join(".");
                 return Err(format!("duplicate filter '{filter}' found at position: {position}"));
             }
-            all.push(template);
+            parsed.push(template);
         }
-        let mut filters = Node::default();
-        for (position, template) in all.iter().enumerate().filter(|(_, template)| !template.filter.is_empty())
+        let mut filters = FilterNode::default();
+        for (position, template) in
+            parsed.iter().enumerate().filter(|(_, template)| !template.filter.is_empty())
         {
             filters.insert(&template.filter, position);
         }
-        let default = all.iter().position(|template| template.filter.is_empty());
-        let mut own = BTreeMap::new();
+        let default = parsed.iter().position(|template| template.filter.is_empty());
+        let mut default_tags = BTreeMap::new();
         for tag in tags {
-            own.extend(tags_of(tag).ok_or_else(|| format!("invalid tag format: '{tag}'"))?);
+            default_tags.extend(parse_tags(tag).ok_or_else(|| format!("invalid tag format: '{tag}'"))?);
         }
-        Ok(Self { templates: all, filters, default, separator: separator.to_owned(), tags: own })
+        Ok(Self { templates: parsed, filters, default, separator: separator.to_owned(), tags: default_tags })
     }
 
     /// Applies the matching template to a path.
-    pub fn apply(&self, path: &[u8]) -> Named {
+    pub fn apply(&self, path: &[u8]) -> ParsedPath {
         let parts: Vec<&[u8]> = path.split(|byte| *byte == b'.').collect();
-        let mut named = Named { measurement: Vec::new(), field: Vec::new(), tags: self.tags.clone() };
+        let mut parsed = ParsedPath { measurement: Vec::new(), field: Vec::new(), tags: self.tags.clone() };
         if let Some(position) = self.filters.find(&parts).or(self.default) {
-            self.templates[position].apply(&parts, self.separator.as_bytes(), &mut named);
+            self.templates[position].apply(&parts, self.separator.as_bytes(), &mut parsed);
         }
-        if named.measurement.is_empty() {
-            named.measurement = path.to_vec();
+        if parsed.measurement.is_empty() {
+            parsed.measurement = path.to_vec();
         }
-        if named.field.is_empty() {
-            named.field = b"value".to_vec();
+        if parsed.field.is_empty() {
+            parsed.field = b"value".to_vec();
         }
-        named
+        parsed
     }
 }
 
-impl Node {
+impl FilterNode {
     fn insert(&mut self, filter: &[String], template: usize) {
         let Some((first, rest)) = filter.split_first() else {
             self.template = Some(template);
             return;
         };
         // A wildcard child inherits the template of a filter that ends just before it.
-        let ends_before = self.template.filter(|_| first == "*");
-        let new = || Self { template: ends_before, ..Self::default() };
-        self.next.entry(first.clone().into_bytes()).or_insert_with(new).insert(rest, template);
+        let inherited = self.template.filter(|_| first == "*");
+        let new = || Self { template: inherited, ..Self::default() };
+        self.children.entry(first.clone().into_bytes()).or_insert_with(new).insert(rest, template);
     }
 
     /// Returns the index of the template that matches `path`.
     fn find(&self, path: &[&[u8]]) -> Option<usize> {
         let Some((first, rest)) = path.split_first() else { return self.template };
-        match self.next.get(*first).or_else(|| self.next.get(&b"*"[..])) {
+        match self.children.get(*first).or_else(|| self.children.get(&b"*"[..])) {
             Some(next) => next.find(rest),
             None => self.template,
         }
@@ -145,27 +146,27 @@ impl Template {
             return Err(format!("invalid filter wildcard section: {text}"));
         }
         let parts: Vec<String> = template.split('.').map(str::to_owned).collect();
-        let has = |name: &str| parts.iter().filter(|part| *part == name).count();
-        if has("measurement") == 0 && has("measurement*") == 0 {
+        let count = |name: &str| parts.iter().filter(|part| *part == name).count();
+        if count("measurement") == 0 && count("measurement*") == 0 {
             return Err(format!("no measurement in template: '{text}'"));
         }
-        if has("field") + has("field*") > 1 {
+        if count("field") + count("field*") > 1 {
             return Err(format!("'field' can only be used once in each template: '{text}'"));
         }
-        if has("field*") > 0 && has("measurement*") > 0 {
+        if count("field*") > 0 && count("measurement*") > 0 {
             return Err(format!(
                 "either 'field*' or 'measurement*' can be used in each template (but not both): '{text}'"
             ));
         }
         let tags = match tags {
             "" => BTreeMap::new(),
-            tags => tags_of(tags).ok_or_else(|| format!("invalid template tags: '{text}'"))?,
+            tags => parse_tags(tags).ok_or_else(|| format!("invalid template tags: '{text}'"))?,
         };
         Ok(Self { filter, parts, tags })
     }
 
-    fn apply(&self, path: &[&[u8]], separator: &[u8], named: &mut Named) {
-        named.tags.extend(self.tags.clone());
+    fn apply(&self, path: &[&[u8]], separator: &[u8], parsed: &mut ParsedPath) {
+        parsed.tags.extend(self.tags.clone());
         let mut measurement: Vec<&[u8]> = Vec::new();
         let mut field: Vec<&[u8]> = Vec::new();
         let mut tags: BTreeMap<&str, Vec<&[u8]>> = BTreeMap::new();
@@ -186,10 +187,10 @@ impl Template {
                 Some(key) => tags.entry(key).or_default().push(part),
             }
         }
-        named.measurement = measurement.join(separator);
-        named.field = field.join(separator);
+        parsed.measurement = measurement.join(separator);
+        parsed.field = field.join(separator);
         let tags = tags.into_iter();
-        named.tags.extend(tags.map(|(key, values)| (key.as_bytes().to_vec(), values.join(separator))));
+        parsed.tags.extend(tags.map(|(key, values)| (key.as_bytes().to_vec(), values.join(separator))));
     }
 }
 
@@ -204,15 +205,15 @@ mod tests {
 
     /// Checks the result of applying the templates. `want` is `measurement field tags`.
     fn check(lines: &[&str], path: &str, want: &str) {
-        let named = templates(lines).expect("good templates").apply(path.as_bytes());
+        let parsed = templates(lines).expect("good templates").apply(path.as_bytes());
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
-        let tags = named.tags.iter().map(|(key, value)| format!("{}={}", text(key), text(value)));
+        let tags = parsed.tags.iter().map(|(key, value)| format!("{}={}", text(key), text(value)));
         let tags = tags.collect::<Vec<_>>().join(",");
-        assert_eq!(format!("{} {} {tags}", text(&named.measurement), text(&named.field)), want, "{path}");
+        assert_eq!(format!("{} {} {tags}", text(&parsed.measurement), text(&parsed.field)), want, "{path}");
     }
 
     #[test]
-    fn parts_of_a_path_become_measurement_field_and_tags() {
+    fn path_segments_map_to_measurement_field_and_tags() {
         check(&[], "servers.a.cpu", "servers.a.cpu value dc=x");
         check(&["measurement.host.measurement"], "cpu.a.load", "cpu_load value dc=x,host=a");
         check(&[".host.measurement*"], "servers.a.cpu.load.short", "cpu_load_short value dc=x,host=a");
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_filter_decides() {
+    fn most_specific_filter_wins() {
         let lines = ["measurement*", "servers.* .host.measurement*", "servers.db.* .role.measurement*"];
         check(&lines, "other.cpu", "other_cpu value dc=x");
         check(&lines, "servers.a.cpu", "cpu value dc=x,host=a");
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_is_the_beginning_of_a_path_and_there_is_no_way_back() {
+    fn filters_match_prefixes_without_backtracking() {
         let lines = ["*.app env.service.resource.measurement", "measurement*"];
         check(&lines, "servers.app.cpu.load", "load value dc=x,env=servers,resource=cpu,service=app");
         check(&lines, "servers.app.cpu.load.short", "load value dc=x,env=servers,resource=cpu,service=app");
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_templates_are_refused() {
+    fn invalid_templates_are_rejected() {
         for line in [
             "host.field",
             "a..b measurement",

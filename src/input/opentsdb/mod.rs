@@ -15,14 +15,14 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Method, Request, Response, StatusCode};
 use tidemark_engine::model::Value;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
-use tidemark_net::http1::{Answer, Connections, RequestBody};
+use tidemark_net::http1::{Connections, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::peeked::Peeked;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
-use super::batch::{Batches, add};
-use crate::write::rejects::classify::RefusedLine;
+use super::batch::{Batcher, add};
+use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 
 /// A longer line closes the connection, to bound memory use.
@@ -51,16 +51,16 @@ pub struct OpenTsdbCounters {
 pub struct OpenTsdbInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
-    pub batches: Rc<Batches>,
+    pub batches: Rc<Batcher>,
     pub connections: Connections,
-    pub bodies: Pool,
+    pub body_pool: Pool,
     pub log_errors: bool,
     pub counters: OpenTsdbCounters,
 }
 
 /// A data point from a `put` line or `/api/put`.
 #[derive(Debug)]
-struct Put {
+struct DataPoint {
     /// Raw bytes, not necessarily UTF-8.
     metric: Vec<u8>,
     timestamp: i64,
@@ -70,18 +70,18 @@ struct Put {
 
 /// The reason that a `put` line is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Bad {
-    Line,
-    Time,
-    Float,
+enum PutError {
+    Malformed,
+    InvalidTimestamp,
+    InvalidValue,
 }
 
-impl fmt::Display for Bad {
+impl fmt::Display for PutError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Line => "expected `put <metric> <timestamp> <value> [tags]`",
-            Self::Time => "the timestamp must have 10 or 13 digits",
-            Self::Float => "the value is not a number",
+            Self::Malformed => "expected `put <metric> <timestamp> <value> [tags]`",
+            Self::InvalidTimestamp => "the timestamp must have 10 or 13 digits",
+            Self::InvalidValue => "the value is not a number",
         })
     }
 }
@@ -89,33 +89,33 @@ impl fmt::Display for Bad {
 impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// Serves a connection until it closes.
     pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
-        let mut first = vec![0; READ_BYTES];
-        let count = stream.read(&mut first).await?;
-        first.truncate(count);
-        if is_http(&first) {
+        let mut prefix = vec![0; READ_BYTES];
+        let count = stream.read(&mut prefix).await?;
+        prefix.truncate(count);
+        if is_http(&prefix) {
             add(&self.counters.http_connections, 1);
-            let stream: BoxStream = Box::new(Peeked::new(first, stream));
-            let served = self.connections.serve(stream, |peer, request| {
+            let stream: BoxStream = Box::new(Peeked::new(prefix, stream));
+            let result = self.connections.serve(stream, |peer, request| {
                 let input = Rc::clone(self);
-                async move { input.answer(peer, request).await }
+                async move { input.handle_http(peer, request).await }
             });
-            return served.await.map_err(io::Error::other);
+            return result.await.map_err(io::Error::other);
         }
         add(&self.counters.telnet_connections, 1);
         let open = &self.counters.telnet_connections_open_now;
         open.set(open.get() + 1);
-        let served = self.telnet(&mut stream, first).await;
+        let result = self.serve_telnet(&mut stream, prefix).await;
         open.set(open.get() - 1);
-        served
+        result
     }
 
-    async fn telnet(&self, stream: &mut BoxStream, mut bytes: Vec<u8>) -> io::Result<()> {
+    async fn serve_telnet(&self, stream: &mut BoxStream, mut bytes: Vec<u8>) -> io::Result<()> {
         let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
         loop {
             while let Some(end) = memchr::memchr(b'\n', &bytes) {
                 let line: Vec<u8> = bytes.drain(..=end).collect();
-                if let Some(answer) = self.line(from, &line).await {
-                    stream.write_all(answer).await?;
+                if let Some(response) = self.handle_line(from, &line).await {
+                    stream.write_all(response).await?;
                     stream.flush().await?;
                 }
             }
@@ -125,7 +125,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             }
             let count = stream.read(&mut chunk).await?;
             if count == 0 {
-                self.line(from, &bytes).await;
+                self.handle_line(from, &bytes).await;
                 return Ok(());
             }
             bytes.extend_from_slice(&chunk[..count]);
@@ -133,7 +133,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     }
 
     /// Handles one telnet line and returns the response, if any.
-    async fn line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
+    async fn handle_line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
         add(&self.counters.telnet_bytes, line.len() as u64);
         let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
         let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
@@ -142,25 +142,25 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             [b"version"] => Some(b"InfluxDB TSDB proxy"),
             _ => {
                 add(&self.counters.telnet_points, 1);
-                let (put, bad_tags) = read_put(&words);
+                let (point, bad_tags) = parse_put(&words);
                 add(&self.counters.telnet_bad_tags, bad_tags);
-                match put {
-                    Ok(put) if put.value.is_finite() => {
-                        self.batches.add(from, |points| put.add_to(points)).await;
+                match point {
+                    Ok(point) if point.value.is_finite() => {
+                        self.batches.add(from, |points| point.add_to(points)).await;
                     }
                     Ok(_) => add(&self.counters.points_invalid, 1),
-                    Err(bad) => {
-                        let counter = match bad {
-                            Bad::Line => &self.counters.telnet_bad_lines,
-                            Bad::Time => &self.counters.telnet_bad_times,
-                            Bad::Float => &self.counters.telnet_bad_floats,
+                    Err(error) => {
+                        let counter = match error {
+                            PutError::Malformed => &self.counters.telnet_bad_lines,
+                            PutError::InvalidTimestamp => &self.counters.telnet_bad_times,
+                            PutError::InvalidValue => &self.counters.telnet_bad_floats,
                         };
                         add(counter, 1);
-                        let refused = RefusedLine::new(0, line.trim_ascii(), bad.to_string());
-                        self.batches.refuse(from, self.runtime.wall_ns(), vec![refused]);
+                        let rejected = RejectedLine::new(0, line.trim_ascii(), error.to_string());
+                        self.batches.record_rejects(from, self.runtime.wall_ns(), vec![rejected]);
                         if self.log_errors {
                             let line = String::from_utf8_lossy(line);
-                            tracing::info!(line = %line.trim(), reason = ?bad, "invalid opentsdb line");
+                            tracing::info!(line = %line.trim(), reason = ?error, "invalid opentsdb line");
                         }
                     }
                 }
@@ -169,53 +169,58 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         }
     }
 
-    async fn answer(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<Answer> {
+    async fn handle_http(
+        self: Rc<Self>,
+        peer: Peer,
+        request: Request<RequestBody>,
+    ) -> Response<ResponseBody> {
         match (request.method(), request.uri().path()) {
-            (&Method::POST, "/api/put") => self.put(peer, request).await,
-            (_, "/api/put") => reply(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
-            (_, "/api/metadata/put") => reply(StatusCode::NO_CONTENT, ""),
-            _ => reply(StatusCode::NOT_FOUND, "404 page not found\n"),
+            (&Method::POST, "/api/put") => self.handle_put(peer, request).await,
+            (_, "/api/put") => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+            (_, "/api/metadata/put") => text_response(StatusCode::NO_CONTENT, ""),
+            _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 }
 
-fn reply(status: StatusCode, text: &'static str) -> Response<Answer> {
-    let mut reply = Response::new(if text.is_empty() { Answer::empty() } else { Answer::whole(text) });
-    *reply.status_mut() = status;
-    reply
+fn text_response(status: StatusCode, text: &'static str) -> Response<ResponseBody> {
+    let mut response =
+        Response::new(if text.is_empty() { ResponseBody::empty() } else { ResponseBody::full(text) });
+    *response.status_mut() = status;
+    response
 }
 
-fn is_http(first: &[u8]) -> bool {
+fn is_http(prefix: &[u8]) -> bool {
     [&b"GET "[..], b"POST ", b"PUT ", b"HEAD ", b"DELETE ", b"OPTIONS "]
         .iter()
-        .any(|method| first.starts_with(method))
+        .any(|method| prefix.starts_with(method))
 }
 
 /// Parses a `put` line. Also returns the number of malformed tags, which are skipped.
-fn read_put(words: &[&[u8]]) -> (Result<Put, Bad>, u64) {
-    let [b"put", metric, time, value, tags @ ..] = words else { return (Err(Bad::Line), 0) };
+fn parse_put(words: &[&[u8]]) -> (Result<DataPoint, PutError>, u64) {
+    let [b"put", metric, time, value, tags @ ..] = words else { return (Err(PutError::Malformed), 0) };
     if !matches!(time.len(), 10 | 13) {
-        return (Err(Bad::Time), 0);
+        return (Err(PutError::InvalidTimestamp), 0);
     }
     let text = |word| std::str::from_utf8(word).unwrap_or_default();
-    let Ok(timestamp) = text(time).parse() else { return (Err(Bad::Time), 0) };
-    let Ok(value) = text(value).parse() else { return (Err(Bad::Float), 0) };
-    let mut put = Put { metric: metric.to_vec(), timestamp, value, tags: Vec::new() };
+    let Ok(timestamp) = text(time).parse() else { return (Err(PutError::InvalidTimestamp), 0) };
+    let Ok(value) = text(value).parse() else { return (Err(PutError::InvalidValue), 0) };
+    let mut point = DataPoint { metric: metric.to_vec(), timestamp, value, tags: Vec::new() };
     let mut bad_tags = 0;
     for tag in tags {
         match memchr::memchr(b'=', tag).map(|at| (&tag[..at], &tag[at + 1..])) {
             Some((key, value)) if !key.is_empty() && !value.is_empty() => {
                 // The last duplicate key wins.
-                put.tags.retain(|(known, _)| known != key);
-                put.tags.push((key.to_vec(), value.to_vec()));
+                point.tags.retain(|(existing, _)| existing != key);
+                point.tags.push((key.to_vec(), value.to_vec()));
             }
             _ => bad_tags += 1,
         }
     }
-    (Ok(put), bad_tags)
+    (Ok(point), bad_tags)
 }
 
-impl Put {
+impl DataPoint {
     fn add_to(&self, points: &mut Points) {
         // Realistic timestamps in seconds are far below this value, and those in milliseconds far above it.
         const SECONDS_MAX: i64 = 10_000_000_000;
@@ -228,15 +233,15 @@ impl Put {
 
 #[cfg(test)]
 mod tests {
-    use super::super::batch::text_of;
+    use super::super::batch::to_lines;
     use super::*;
 
-    fn check(line: &str, want: Result<&str, Bad>) {
+    fn check(line: &str, want: Result<&str, PutError>) {
         let words: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
-        let got = read_put(&words).0.map(|put| {
+        let got = parse_put(&words).0.map(|put| {
             let mut points = Points::default();
             put.add_to(&mut points);
-            text_of(&points).join("\n")
+            to_lines(&points).join("\n")
         });
         assert_eq!(got, want.map(str::to_owned), "{line}");
     }
@@ -253,10 +258,10 @@ mod tests {
             Ok("disk,host=a,volume=C: value=1 1500000000000000000"),
         );
         check("put sys.cpu 1500000000 1 bad host=", Ok("sys.cpu value=1 1500000000000000000"));
-        check("put sys.cpu 15 1", Err(Bad::Time));
-        check("put sys.cpu 150000000x 1", Err(Bad::Time));
-        check("put sys.cpu 1500000000 x", Err(Bad::Float));
-        check("put sys.cpu", Err(Bad::Line));
-        check("get sys.cpu 1500000000 1", Err(Bad::Line));
+        check("put sys.cpu 15 1", Err(PutError::InvalidTimestamp));
+        check("put sys.cpu 150000000x 1", Err(PutError::InvalidTimestamp));
+        check("put sys.cpu 1500000000 x", Err(PutError::InvalidValue));
+        check("put sys.cpu", Err(PutError::Malformed));
+        check("get sys.cpu 1500000000 1", Err(PutError::Malformed));
     }
 }

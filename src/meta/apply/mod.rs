@@ -20,15 +20,15 @@ use super::error::MetaError;
 use super::shard_group;
 
 /// Name of the retention policy that is created with a new database.
-pub const AUTOMATIC_POLICY: &str = "autogen";
+pub const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
-const AUTOMATIC_REPLICAS_MAX: u32 = 3;
+const DEFAULT_REPLICAS_MAX: u32 = 3;
 
 /// Applies one command.
-pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
+pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     data.index += 1;
     match command {
-        Command::Found { cluster_id } => {
+        Command::Bootstrap { cluster_id } => {
             if data.cluster_id == 0 {
                 data.cluster_id = *cluster_id;
             }
@@ -43,8 +43,8 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
                 is_data: *is_data,
                 cores: *cores,
             };
-            match data.nodes.iter_mut().find(|known| known.id == *id) {
-                Some(known) => *known = node,
+            match data.nodes.iter_mut().find(|existing| existing.id == *id) {
+                Some(existing) => *existing = node,
                 None => data.nodes.push(node),
             }
             data.nodes.sort_by_key(|node| node.id);
@@ -63,29 +63,40 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
             alter_retention_policy(data, database, name, change)
         }
         Command::DropRetentionPolicy { database, name } => drop_retention_policy(data, database, name),
-        Command::CreateShardGroup { database, retention_policy, timestamp, slices, silent } => {
-            create_shard_group(data, database, retention_policy, Place::At(*timestamp), *slices, silent)
+        Command::CreateShardGroup {
+            database,
+            retention_policy,
+            timestamp,
+            shards_per_node: slices,
+            unreachable: silent,
+        } => create_shard_group(
+            data,
+            database,
+            retention_policy,
+            GroupRange::Containing(*timestamp),
+            *slices,
+            silent,
+        ),
+        Command::CreateShardGroupWithRange { database, retention_policy, time, shards_per_node: slices } => {
+            create_shard_group(data, database, retention_policy, GroupRange::Explicit(*time), *slices, &[])
         }
-        Command::CreateShardGroupOver { database, retention_policy, time, slices } => {
-            create_shard_group(data, database, retention_policy, Place::Over(*time), *slices, &[])
-        }
-        Command::MoveRegistrar { group, silent } => {
-            if let Some(group) =
-                live_group_mut(data, |one| one.id == *group && silent.contains(&one.registrar))
-                && let Some(next) = shard_group::registrar(group.id, &group.shards, silent)
+        Command::MoveTypeAuthority { group, unreachable: silent } => {
+            if let Some(group) = live_group_mut(data, |candidate| {
+                candidate.id == *group && silent.contains(&candidate.type_authority)
+            }) && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, silent)
             {
-                group.registrar = next;
+                group.type_authority = next;
             }
             Ok(Outcome::default())
         }
         Command::RemoveNode { id } => owners::remove_node(data, *id),
-        Command::AddOwners { silent } => Ok(owners::add_owners(data, silent)),
-        Command::NoteCopied { group, shard, node } => Ok(owners::note_copied(data, *group, *shard, *node)),
-        Command::GiveUpCopy { group, shard, node } => {
-            Ok(rebalance::give_up_copy(data, *group, *shard, *node))
+        Command::AddOwners { unreachable: silent } => Ok(owners::add_owners(data, silent)),
+        Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(data, *group, *shard, *node)),
+        Command::DropReplica { group, shard, node } => {
+            Ok(rebalance::drop_replica(data, *group, *shard, *node))
         }
         Command::MoveShards { moves } => Ok(rebalance::move_shards(data, moves)),
-        Command::NoteLeft { left } => Ok(rebalance::note_left(data, left)),
+        Command::FinishMoves { owners: left } => Ok(rebalance::finish_moves(data, left)),
         Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(data, *id, *now)),
         Command::DropShard { id, now } => Ok(drop_shard(data, *id, *now)),
         Command::PruneShardGroups { before } => {
@@ -109,7 +120,7 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
             }
             let user = user_mut(data, user)?;
             match user.privileges.iter_mut().find(|(name, _)| name == database) {
-                Some((_, known)) => *known = *privilege,
+                Some((_, existing)) => *existing = *privilege,
                 None => user.privileges.push((database.clone(), *privilege)),
             }
             Ok(Outcome::default())
@@ -120,8 +131,8 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
         }
         Command::CreateContinuousQuery { database, name, query } => {
             let database = database_mut(data, database)?;
-            match database.continuous_queries.iter().find(|known| known.name == *name) {
-                Some(known) if known.query.eq_ignore_ascii_case(query) => {}
+            match database.continuous_queries.iter().find(|existing| existing.name == *name) {
+                Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
                 Some(_) => return Err(MetaError::ContinuousQueryExists),
                 None => database
                     .continuous_queries
@@ -131,18 +142,18 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
         }
         Command::DropContinuousQuery { database, name } => {
             let database = database_mut(data, database)?;
-            database.continuous_queries.retain(|known| known.name != *name);
+            database.continuous_queries.retain(|existing| existing.name != *name);
             let id = database.id;
             data.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
             Ok(Outcome::default())
         }
-        Command::NoteContinuousQueryRuns { runs } => {
-            note_runs(data, runs);
+        Command::RecordContinuousQueryRuns { runs } => {
+            record_continuous_query_runs(data, runs);
             Ok(Outcome::default())
         }
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
             let policy = policy_mut(data, database, retention_policy)?;
-            if policy.subscriptions.iter().any(|known| known.name == *name) {
+            if policy.subscriptions.iter().any(|existing| existing.name == *name) {
                 return Err(MetaError::SubscriptionExists);
             }
             policy.subscriptions.push(SubscriptionInfo {
@@ -155,19 +166,21 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
         Command::DropSubscription { database, retention_policy, name } => {
             let policy = policy_mut(data, database, retention_policy)?;
             let before = policy.subscriptions.len();
-            policy.subscriptions.retain(|known| known.name != *name);
+            policy.subscriptions.retain(|existing| existing.name != *name);
             if policy.subscriptions.len() == before {
                 return Err(MetaError::SubscriptionNotFound);
             }
             Ok(Outcome::default())
         }
-        Command::StartDelete { version, asked, target } => Ok(start_delete(data, *version, *asked, target)),
-        Command::NoteDelete { id, done } => {
+        Command::StartDelete { version, coordinator: asked, target } => {
+            Ok(start_delete(data, *version, *asked, target))
+        }
+        Command::AcknowledgeDelete { id, done } => {
             if let Some(delete) = data.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
-                delete.left.retain(|node| !done.contains(node));
-                delete.is_answered = true;
+                delete.remaining.retain(|node| !done.contains(node));
+                delete.is_acknowledged = true;
             }
-            data.pending_deletes.retain(|delete| !delete.left.is_empty());
+            data.pending_deletes.retain(|delete| !delete.remaining.is_empty());
             Ok(Outcome::default())
         }
         Command::FinishDelete { id } => {
@@ -178,25 +191,25 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
 }
 
 fn join(
-    data: &mut Data,
+    data: &mut ClusterMeta,
     node: &NodeInfo,
     token: u64,
     member: u64,
     version: &str,
 ) -> Result<Outcome, MetaError> {
-    let known = data.members.iter().find(|info| info.token == token).map(|info| info.node);
-    let is_claimed = data.members.iter().any(|info| info.node == node.id);
-    let id = match known {
+    let existing = data.members.iter().find(|info| info.token == token).map(|info| info.node);
+    let is_id_in_use = data.members.iter().any(|info| info.node == node.id);
+    let id = match existing {
         Some(id) => id,
         None if node.id == NodeId(0) && data.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
         None if node.id == NodeId(0) => NodeId(next_id(data)),
         // The first node may keep its id, because its data can refer to that id from an earlier meta store.
         None if data.nodes.is_empty() => node.id,
-        None if is_claimed || data.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
+        None if is_id_in_use || data.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
         None => node.id,
     };
     data.last_id = data.last_id.max(id.0);
-    data.nodes.retain(|known| known.id != id);
+    data.nodes.retain(|existing| existing.id != id);
     data.nodes.push(NodeInfo { id, ..node.clone() });
     data.nodes.sort_by_key(|node| node.id);
     data.members.retain(|info| info.node != id);
@@ -206,7 +219,7 @@ fn join(
 }
 
 fn create_database(
-    data: &mut Data,
+    data: &mut ClusterMeta,
     name: &str,
     spec: Option<&RetentionPolicySpec>,
     autocreate: bool,
@@ -220,12 +233,12 @@ fn create_database(
         if let Some(database) = data.database(name)
             && !database.retention_policies.is_empty()
         {
-            let same = database
+            let is_same = database
                 .retention_policies
                 .iter()
-                .find(|known| known.name == policy.name)
-                .is_some_and(|known| spec_matches(spec, known));
-            if !same || database.default_retention_policy != policy.name {
+                .find(|existing| existing.name == policy.name)
+                .is_some_and(|existing| spec_matches(spec, existing));
+            if !is_same || database.default_retention_policy != policy.name {
                 return Err(MetaError::RetentionPolicyConflict);
             }
             return Ok(Outcome { id: database.id.0, ..Outcome::default() });
@@ -251,8 +264,8 @@ fn create_database(
         }
     };
     if spec.is_some() || autocreate {
-        let automatic = RetentionPolicySpec::default();
-        let mut policy = new_policy(data, spec.unwrap_or(&automatic));
+        let default_spec = RetentionPolicySpec::default();
+        let mut policy = new_policy(data, spec.unwrap_or(&default_spec));
         policy.id = RetentionPolicyId(next_id(data));
         let database = database_mut(data, name)?;
         database.default_retention_policy.clone_from(&policy.name);
@@ -261,7 +274,7 @@ fn create_database(
     Ok(Outcome { id: id.0, ..Outcome::default() })
 }
 
-fn drop_database(data: &mut Data, name: &str) -> Outcome {
+fn drop_database(data: &mut ClusterMeta, name: &str) -> Outcome {
     let Some(at) = data.databases.iter().position(|database| database.name == name) else {
         return Outcome::default();
     };
@@ -275,7 +288,7 @@ fn drop_database(data: &mut Data, name: &str) -> Outcome {
     Outcome { id: database.id.0, dropped_shards }
 }
 
-fn note_runs(data: &mut Data, runs: &[ContinuousQueryRun]) {
+fn record_continuous_query_runs(data: &mut ClusterMeta, runs: &[ContinuousQueryRun]) {
     for run in runs {
         let exists = data
             .database_by_id(run.database)
@@ -283,16 +296,19 @@ fn note_runs(data: &mut Data, runs: &[ContinuousQueryRun]) {
         if !exists {
             continue;
         }
-        let known = data.continuous_query_runs.iter_mut();
-        match known.into_iter().find(|known| known.database == run.database && known.name == run.name) {
-            Some(known) => known.clone_from(run),
+        let existing = data.continuous_query_runs.iter_mut();
+        match existing
+            .into_iter()
+            .find(|existing| existing.database == run.database && existing.name == run.name)
+        {
+            Some(existing) => existing.clone_from(run),
             None => data.continuous_query_runs.push(run.clone()),
         }
     }
 }
 
 fn create_retention_policy(
-    data: &mut Data,
+    data: &mut ClusterMeta,
     database: &str,
     spec: &RetentionPolicySpec,
     make_default: bool,
@@ -301,17 +317,17 @@ fn create_retention_policy(
     check_name(&spec.name)?;
     let mut policy = new_policy(data, spec);
     check_policy(&policy)?;
-    let Some(known) = data.database(database) else {
+    let Some(existing) = data.database(database) else {
         return Err(MetaError::DatabaseNotFound(database.to_owned()));
     };
-    if let Some(same) = known.retention_policies.iter().find(|known| known.name == policy.name) {
+    if let Some(same) = existing.retention_policies.iter().find(|existing| existing.name == policy.name) {
         if same.replica_n != policy.replica_n
             || same.duration != policy.duration
             || same.shard_group_duration != policy.shard_group_duration
         {
             return Err(MetaError::RetentionPolicyExists);
         }
-        if make_default && known.default_retention_policy != policy.name {
+        if make_default && existing.default_retention_policy != policy.name {
             return Err(MetaError::RetentionPolicyConflict);
         }
         return Ok(Outcome::default());
@@ -326,7 +342,7 @@ fn create_retention_policy(
 }
 
 fn alter_retention_policy(
-    data: &mut Data,
+    data: &mut ClusterMeta,
     database: &str,
     name: &str,
     change: &RetentionPolicyChange,
@@ -334,8 +350,10 @@ fn alter_retention_policy(
     check_policy_duration(change.duration)?;
     let policy = policy_mut(data, database, name)?;
     let duration = change.duration.unwrap_or(policy.duration);
-    let span = change.shard_group_duration.unwrap_or(policy.shard_group_duration);
-    if (change.duration.is_some() || change.shard_group_duration.is_some()) && duration > 0 && duration < span
+    let group_duration = change.shard_group_duration.unwrap_or(policy.shard_group_duration);
+    if (change.duration.is_some() || change.shard_group_duration.is_some())
+        && duration > 0
+        && duration < group_duration
     {
         return Err(MetaError::IncompatibleDurations);
     }
@@ -344,8 +362,8 @@ fn alter_retention_policy(
     }
     policy.duration = duration;
     policy.replica_n = change.replica_n.unwrap_or(policy.replica_n);
-    if let Some(span) = change.shard_group_duration {
-        policy.shard_group_duration = shard_group::normalised_duration(span, duration);
+    if let Some(group_duration) = change.shard_group_duration {
+        policy.shard_group_duration = shard_group::normalized_duration(group_duration, duration);
     }
     if change.make_default {
         let name = policy.name.clone();
@@ -354,7 +372,7 @@ fn alter_retention_policy(
     Ok(Outcome::default())
 }
 
-fn drop_retention_policy(data: &mut Data, database: &str, name: &str) -> Result<Outcome, MetaError> {
+fn drop_retention_policy(data: &mut ClusterMeta, database: &str, name: &str) -> Result<Outcome, MetaError> {
     if data.database(database).is_none() {
         return Ok(Outcome::default());
     }
@@ -371,29 +389,29 @@ fn drop_retention_policy(data: &mut Data, database: &str, name: &str) -> Result<
 
 /// How the time range of a new shard group is chosen.
 #[derive(Clone, Copy)]
-enum Place {
+enum GroupRange {
     /// The range that contains this timestamp, with the policy's shard duration.
-    At(i64),
-    Over(TimeRange),
+    Containing(i64),
+    Explicit(TimeRange),
 }
 
 fn create_shard_group(
-    data: &mut Data,
+    data: &mut ClusterMeta,
     database: &str,
     retention_policy: &str,
-    place: Place,
-    slices: u32,
-    silent: &[NodeId],
+    range: GroupRange,
+    shards_per_node: u32,
+    unreachable: &[NodeId],
 ) -> Result<Outcome, MetaError> {
     let epoch = data.index;
     let nodes: Vec<_> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-    let slices = if slices == 0 { data.cores_max() } else { slices };
+    let shards_per_node = if shards_per_node == 0 { data.cores_max() } else { shards_per_node };
     let group_id = ShardGroupId(data.last_shard_group_id + 1);
     let first_shard = data.last_shard_id + 1;
     let policy = policy_mut(data, database, retention_policy)?;
-    let timestamp = match place {
-        Place::At(timestamp) => timestamp,
-        Place::Over(time) => time.start,
+    let timestamp = match range {
+        GroupRange::Containing(timestamp) => timestamp,
+        GroupRange::Explicit(time) => time.start,
     };
     if let Some(group) = policy.group_at(timestamp) {
         return Ok(Outcome { id: group.id.0, ..Outcome::default() });
@@ -401,9 +419,9 @@ fn create_shard_group(
     if nodes.is_empty() {
         return Err(MetaError::NodeNotFound);
     }
-    let (mut start, mut end) = match place {
-        Place::At(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
-        Place::Over(time) => (time.start, time.end.max(time.start + 1)),
+    let (mut start, mut end) = match range {
+        GroupRange::Containing(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
+        GroupRange::Explicit(time) => (time.start, time.end.max(time.start + 1)),
     };
     // The shard duration may have been altered, so clip the range to the gap between existing groups.
     for group in policy.live_groups() {
@@ -413,16 +431,17 @@ fn create_shard_group(
             end = end.min(group.start);
         }
     }
-    let nodes = shard_group::nodes_for(&nodes, silent, policy.replica_n);
-    let placed = shard_group::place(&nodes, policy.replica_n, slices);
-    let shards: Vec<ShardInfo> = shard_group::with_slots(group_id, placed)
+    let nodes = shard_group::candidate_nodes(&nodes, unreachable, policy.replica_n);
+    let placement = shard_group::place_shards(&nodes, policy.replica_n, shards_per_node);
+    let shards: Vec<ShardInfo> = shard_group::assign_slots(group_id, placement)
         .into_iter()
         .zip(first_shard..)
         .map(|(owners, id)| ShardInfo { id: ShardId(id), epoch, owners })
         .collect();
-    let registrar = shard_group::registrar(group_id, &shards, silent).ok_or(MetaError::NodeNotFound)?;
+    let type_authority =
+        shard_group::choose_type_authority(group_id, &shards, unreachable).ok_or(MetaError::NodeNotFound)?;
     let last_shard = first_shard + shards.len() as u64 - 1;
-    let group = ShardGroupInfo { id: group_id, start, end, deleted_at: None, registrar, shards };
+    let group = ShardGroupInfo { id: group_id, start, end, deleted_at: None, type_authority, shards };
     policy.shard_groups.push(Arc::new(group));
     policy.shard_groups.sort_by_key(|group| (group.start, group.end));
     data.last_shard_group_id = group_id.0;
@@ -430,7 +449,7 @@ fn create_shard_group(
     Ok(Outcome { id: group_id.0, ..Outcome::default() })
 }
 
-fn delete_shard_group(data: &mut Data, id: ShardGroupId, now: i64) -> Outcome {
+fn delete_shard_group(data: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
     let mut dropped_shards = Vec::new();
     if let Some(group) = live_group_mut(data, |group| group.id == id) {
         group.deleted_at = Some(now);
@@ -439,7 +458,7 @@ fn delete_shard_group(data: &mut Data, id: ShardGroupId, now: i64) -> Outcome {
     Outcome { id: id.0, dropped_shards }
 }
 
-fn drop_shard(data: &mut Data, id: ShardId, now: i64) -> Outcome {
+fn drop_shard(data: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
     let (epoch, next) = (data.index, ShardId(data.last_shard_id + 1));
     let mut outcome = Outcome { id: id.0, ..Outcome::default() };
     let Some(group) = live_group_mut(data, |group| group.shards.iter().any(|shard| shard.id == id)) else {
@@ -458,11 +477,13 @@ fn drop_shard(data: &mut Data, id: ShardId, now: i64) -> Outcome {
     outcome
 }
 
-fn prune_shard_groups(data: &mut Data, before: i64) {
+fn prune_shard_groups(data: &mut ClusterMeta, before: i64) {
     let is_pruned = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_some_and(|at| at < before);
     let has_pruned = |policy: &Arc<RetentionPolicyInfo>| policy.shard_groups.iter().any(is_pruned);
     // Copy only the databases and policies that change. The others stay shared.
-    for database in data.databases.iter_mut().filter(|one| one.retention_policies.iter().any(has_pruned)) {
+    for database in
+        data.databases.iter_mut().filter(|candidate| candidate.retention_policies.iter().any(has_pruned))
+    {
         let policies = &mut Arc::make_mut(database).retention_policies;
         for policy in policies.iter_mut().filter(|policy| has_pruned(policy)) {
             Arc::make_mut(policy).shard_groups.retain(|group| !is_pruned(group));
@@ -470,7 +491,7 @@ fn prune_shard_groups(data: &mut Data, before: i64) {
     }
 }
 
-fn create_user(data: &mut Data, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
+fn create_user(data: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
     if name.is_empty() {
         return Err(MetaError::UsernameRequired);
     }
@@ -481,43 +502,56 @@ fn create_user(data: &mut Data, name: &str, hash: &str, admin: bool) -> Result<O
     Ok(Outcome::default())
 }
 
-fn start_delete(data: &mut Data, version: Version, asked: NodeId, target: &DeleteTarget) -> Outcome {
+fn start_delete(
+    data: &mut ClusterMeta,
+    version: Version,
+    coordinator: NodeId,
+    target: &DeleteTarget,
+) -> Outcome {
     let id = next_id(data);
-    let (target, left) = (target.clone(), holders(data, target));
-    data.pending_deletes.push(PendingDelete { id, version, asked, target, left, is_answered: false });
+    let (target, remaining) = (target.clone(), affected_nodes(data, target));
+    data.pending_deletes.push(PendingDelete {
+        id,
+        version,
+        coordinator,
+        target,
+        remaining,
+        is_acknowledged: false,
+    });
     Outcome { id, ..Outcome::default() }
 }
 
 /// Returns the nodes that own a shard that the delete may affect.
-fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
+fn affected_nodes(data: &ClusterMeta, target: &DeleteTarget) -> Vec<NodeId> {
     let shards = target.groups(data).flat_map(|(_, group)| &group.shards);
     let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     nodes.into_iter().collect()
 }
 
 /// Builds a retention policy from `spec`. The caller assigns its id.
-fn new_policy(data: &Data, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
+fn new_policy(data: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
     let duration = spec.duration.unwrap_or(0);
     let data_nodes = data.nodes.iter().filter(|node| node.is_data).count() as u32;
     RetentionPolicyInfo {
         id: RetentionPolicyId(0),
-        name: if spec.name.is_empty() { AUTOMATIC_POLICY.to_owned() } else { spec.name.clone() },
+        name: if spec.name.is_empty() { DEFAULT_POLICY_NAME.to_owned() } else { spec.name.clone() },
         duration,
-        shard_group_duration: shard_group::normalised_duration(
+        shard_group_duration: shard_group::normalized_duration(
             spec.shard_group_duration.unwrap_or(0),
             duration,
         ),
-        replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, AUTOMATIC_REPLICAS_MAX)),
+        replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX)),
         shard_groups: Vec::new(),
         subscriptions: Vec::new(),
     }
 }
 
-fn spec_matches(spec: &RetentionPolicySpec, known: &RetentionPolicyInfo) -> bool {
-    let span = shard_group::normalised_duration(spec.shard_group_duration.unwrap_or(0), known.duration);
-    spec.duration.is_none_or(|duration| duration == known.duration)
-        && spec.replica_n.is_none_or(|replicas| replicas == known.replica_n)
-        && span == known.shard_group_duration
+fn spec_matches(spec: &RetentionPolicySpec, existing: &RetentionPolicyInfo) -> bool {
+    let group_duration =
+        shard_group::normalized_duration(spec.shard_group_duration.unwrap_or(0), existing.duration);
+    spec.duration.is_none_or(|duration| duration == existing.duration)
+        && spec.replica_n.is_none_or(|replicas| replicas == existing.replica_n)
+        && group_duration == existing.shard_group_duration
 }
 
 fn check_policy_duration(duration: Option<i64>) -> Result<(), MetaError> {
@@ -554,12 +588,12 @@ fn check_name_or_empty(name: &str) -> Result<(), MetaError> {
     Ok(())
 }
 
-fn next_id(data: &mut Data) -> u64 {
+fn next_id(data: &mut ClusterMeta) -> u64 {
     data.last_id += 1;
     data.last_id
 }
 
-fn database_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
+fn database_mut<'a>(data: &'a mut ClusterMeta, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
     data.databases
         .iter_mut()
         .find(|database| database.name == name)
@@ -568,7 +602,7 @@ fn database_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut DatabaseIn
 }
 
 fn policy_mut<'a>(
-    data: &'a mut Data,
+    data: &'a mut ClusterMeta,
     database: &str,
     name: &str,
 ) -> Result<&'a mut RetentionPolicyInfo, MetaError> {
@@ -582,20 +616,20 @@ fn policy_mut<'a>(
         .ok_or(MetaError::RetentionPolicyNotFound(name))
 }
 
-fn user_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut UserInfo, MetaError> {
+fn user_mut<'a>(data: &'a mut ClusterMeta, name: &str) -> Result<&'a mut UserInfo, MetaError> {
     data.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
 }
 
 /// Returns the first live shard group that matches, copying only the group, its policy and its database.
 fn live_group_mut(
-    data: &mut Data,
-    is_wanted: impl Fn(&ShardGroupInfo) -> bool,
+    data: &mut ClusterMeta,
+    predicate: impl Fn(&ShardGroupInfo) -> bool,
 ) -> Option<&mut ShardGroupInfo> {
     for database in &mut data.databases {
         for at in 0..database.retention_policies.len() {
             let groups = &database.retention_policies[at].shard_groups;
-            let is_found = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && is_wanted(group);
-            if let Some(group) = groups.iter().position(is_found) {
+            let is_match = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && predicate(group);
+            if let Some(group) = groups.iter().position(is_match) {
                 let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
                 return Some(Arc::make_mut(&mut policy.shard_groups[group]));
             }

@@ -11,18 +11,18 @@ use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
 
-pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
+pub fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
     if data.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
     }
-    let is_last = |shard: &&ShardInfo| shard.is_on(id) && !shard.serving().any(|owner| owner != id);
-    let last = data.live_shards().map(|(_, shard)| shard).filter(is_last);
-    let last: Vec<ShardId> = last.map(|shard| shard.id).collect();
-    if let Some(first) = last.first() {
-        return Err(MetaError::OnlyCopy { node: id, shards: last.len(), first: *first });
+    let is_only_replica = |shard: &&ShardInfo| shard.is_on(id) && !shard.serving().any(|owner| owner != id);
+    let sole_replicas = data.live_shards().map(|(_, shard)| shard).filter(is_only_replica);
+    let sole_replicas: Vec<ShardId> = sole_replicas.map(|shard| shard.id).collect();
+    if let Some(first) = sole_replicas.first() {
+        return Err(MetaError::OnlyReplica { node: id, shards: sole_replicas.len(), first: *first });
     }
     let epoch = data.index;
-    each_live_group(data, |_, group| {
+    for_each_live_group(data, |_, group| {
         if !group.shards.iter().any(|shard| shard.is_on(id)) {
             return;
         }
@@ -34,43 +34,44 @@ pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
             leaving.for_each(|owner| owner.state = OwnerState::Serving);
             shard.epoch = epoch;
         }
-        if group.registrar == id
-            && let Some(next) = shard_group::registrar(group.id, &group.shards, &[id])
+        if group.type_authority == id
+            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[id])
         {
-            group.registrar = next;
+            group.type_authority = next;
         }
     });
     data.nodes.retain(|node| node.id != id);
     data.members.retain(|member| member.node != id);
     for delete in &mut data.pending_deletes {
-        delete.left.retain(|node| *node != id);
+        delete.remaining.retain(|node| *node != id);
     }
-    data.pending_deletes.retain(|delete| !delete.is_answered || !delete.left.is_empty());
+    data.pending_deletes.retain(|delete| !delete.is_acknowledged || !delete.remaining.is_empty());
     Ok(Outcome::default())
 }
 
 /// Adds owners to under-replicated shards. Picks the node with the fewest shards of the group, then the
 /// lowest id.
-pub fn add_owners(data: &mut Data, silent: &[NodeId]) -> Outcome {
+pub fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
     let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     let epoch = data.index;
-    each_live_group(data, |wanted, group| {
-        let wanted = (wanted.max(1) as usize).min(nodes.len());
-        if !lacks_copies(group, wanted) {
+    for_each_live_group(data, |replicas, group| {
+        let replicas = (replicas.max(1) as usize).min(nodes.len());
+        if !is_under_replicated(group, replicas) {
             return;
         }
         let group = Arc::make_mut(group);
-        let mut held: BTreeMap<NodeId, (usize, u64)> =
+        let mut load: BTreeMap<NodeId, (usize, u64)> =
             nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
         for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
-            let (count, next_slot) = held.entry(owner.node).or_default();
+            let (count, next_slot) = load.entry(owner.node).or_default();
             *count += 1;
             *next_slot = owner.slot.wrapping_add(1).max(*next_slot);
         }
         for shard in &mut group.shards {
-            while shard.owners.len() < wanted {
-                let free = held.iter_mut().filter(|(node, _)| !silent.contains(node) && !shard.is_on(**node));
-                let Some((node, (count, next_slot))) = free.min_by_key(|(_, (count, _))| *count) else {
+            while shard.owners.len() < replicas {
+                let candidates =
+                    load.iter_mut().filter(|(node, _)| !unreachable.contains(node) && !shard.is_on(**node));
+                let Some((node, (count, next_slot))) = candidates.min_by_key(|(_, (count, _))| *count) else {
                     break;
                 };
                 shard.owners.push(ShardOwner { node: *node, slot: *next_slot, state: OwnerState::Joining });
@@ -84,30 +85,33 @@ pub fn add_owners(data: &mut Data, silent: &[NodeId]) -> Outcome {
 }
 
 /// Returns whether [`add_owners`] would change anything.
-pub fn wants_owners(data: &Data, silent: &[NodeId]) -> bool {
+pub fn needs_owners(data: &ClusterMeta, unreachable: &[NodeId]) -> bool {
     let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
     policies.into_iter().any(|policy| {
-        let wanted = (policy.replica_n.max(1) as usize).min(nodes.len());
-        policy.live_groups().filter(|group| lacks_copies(group, wanted)).any(|group| {
-            let lacking = group.shards.iter().filter(|shard| shard.owners.len() < wanted);
-            lacking
+        let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
+        policy.live_groups().filter(|group| is_under_replicated(group, replicas)).any(|group| {
+            let under_replicated = group.shards.iter().filter(|shard| shard.owners.len() < replicas);
+            under_replicated
                 .into_iter()
-                .any(|shard| nodes.iter().any(|node| !silent.contains(node) && !shard.is_on(*node)))
+                .any(|shard| nodes.iter().any(|node| !unreachable.contains(node) && !shard.is_on(*node)))
         })
     })
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if writes now go to different nodes.
-pub fn note_copied(data: &mut Data, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+pub fn finish_copy(data: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = data.index;
-    each_live_group(data, |_, group| {
-        let is_meant = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
-        let is_joined = |known: &ShardInfo| known.id == shard && known.owners.iter().any(is_meant);
-        let Some(at) = group.shards.iter().position(is_joined).filter(|_| group.id == id) else { return };
+    for_each_live_group(data, |_, group| {
+        let is_joining_owner = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
+        let is_target_shard =
+            |candidate: &ShardInfo| candidate.id == shard && candidate.owners.iter().any(is_joining_owner);
+        let Some(at) = group.shards.iter().position(is_target_shard).filter(|_| group.id == id) else {
+            return;
+        };
         let shard = &mut Arc::make_mut(group).shards[at];
-        let meant = shard.owners.iter_mut().filter(|owner| is_meant(owner));
-        meant.for_each(|owner| owner.state = OwnerState::Serving);
+        let joining = shard.owners.iter_mut().filter(|owner| is_joining_owner(owner));
+        joining.for_each(|owner| owner.state = OwnerState::Serving);
         if shard.owners.iter().any(|owner| owner.state == OwnerState::Leaving) {
             shard.epoch = epoch;
         }
@@ -115,22 +119,22 @@ pub fn note_copied(data: &mut Data, id: ShardGroupId, shard: ShardId, node: Node
     Outcome::default()
 }
 
-fn lacks_copies(group: &ShardGroupInfo, wanted: usize) -> bool {
-    group.shards.iter().any(|shard| shard.owners.len() < wanted)
+fn is_under_replicated(group: &ShardGroupInfo, replicas: usize) -> bool {
+    group.shards.iter().any(|shard| shard.owners.len() < replicas)
 }
 
 /// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
-fn each_live_group(data: &mut Data, mut act: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
+fn for_each_live_group(data: &mut ClusterMeta, mut visit: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
     for database in &mut data.databases {
         for at in 0..database.retention_policies.len() {
             let policy = &database.retention_policies[at];
             let mut groups = policy.shard_groups.clone();
             let before = groups.clone();
-            let wanted = policy.replica_n;
+            let replicas = policy.replica_n;
             for group in groups.iter_mut().filter(|group| group.deleted_at.is_none()) {
-                act(wanted, group);
+                visit(replicas, group);
             }
-            if !groups.iter().zip(&before).all(|(now, before)| Arc::ptr_eq(now, before)) {
+            if !groups.iter().zip(&before).all(|(after, before)| Arc::ptr_eq(after, before)) {
                 Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]).shard_groups = groups;
             }
         }
@@ -143,7 +147,7 @@ pub(super) mod tests {
     use crate::Command;
     use crate::apply::apply;
 
-    pub fn add_node(data: &mut Data, id: u64) {
+    pub fn add_node(data: &mut ClusterMeta, id: u64) {
         let node = Command::SetNode {
             id: NodeId(id),
             http_address: String::new(),
@@ -156,8 +160,8 @@ pub(super) mod tests {
     }
 
     /// Builds a cluster of `nodes` nodes with one shard group and a replication factor of 2.
-    pub fn cluster(nodes: u64) -> Data {
-        let mut data = Data::default();
+    pub fn cluster(nodes: u64) -> ClusterMeta {
+        let mut data = ClusterMeta::default();
         (1..=nodes).for_each(|id| add_node(&mut data, id));
         let spec = crate::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
         let database = Command::CreateDatabase { name: "db".to_owned(), spec: Some(spec), autocreate: true };
@@ -165,28 +169,29 @@ pub(super) mod tests {
             database: "db".to_owned(),
             retention_policy: String::new(),
             timestamp: 0,
-            slices: 2,
-            silent: Vec::new(),
+            shards_per_node: 2,
+            unreachable: Vec::new(),
         };
         [database, group].iter().for_each(|command| drop(apply(&mut data, command).expect("applies")));
         data
     }
 
-    pub fn owners(data: &Data) -> Vec<Vec<(u64, OwnerState)>> {
-        let of = |shard: &ShardInfo| shard.owners.iter().map(|owner| (owner.node.0, owner.state)).collect();
-        data.live_shards().map(|(_, shard)| of(shard)).collect()
+    pub fn owners(data: &ClusterMeta) -> Vec<Vec<(u64, OwnerState)>> {
+        let shard_owners =
+            |shard: &ShardInfo| shard.owners.iter().map(|owner| (owner.node.0, owner.state)).collect();
+        data.live_shards().map(|(_, shard)| shard_owners(shard)).collect()
     }
 
     #[test]
-    fn shards_of_a_node_that_is_removed_get_new_owners_that_serve_when_they_have_all() {
+    fn shards_of_removed_node_get_new_owners() {
         let mut data = cluster(4);
-        assert!(!wants_owners(&data, &[]));
+        assert!(!needs_owners(&data, &[]));
         apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("other nodes have replicas");
         assert!(data.node(NodeId(3)).is_none() && owners(&data).iter().any(|owners| owners.len() == 1));
-        let left = [1, 2, 4].map(NodeId);
-        assert!(data.live_shards().all(|(group, _)| left.contains(&group.registrar)));
-        assert!(wants_owners(&data, &[]) && wants_owners(&data, &[NodeId(4)]));
-        apply(&mut data, &Command::AddOwners { silent: vec![NodeId(4)] }).expect("applies");
+        let remaining = [1, 2, 4].map(NodeId);
+        assert!(data.live_shards().all(|(group, _)| remaining.contains(&group.type_authority)));
+        assert!(needs_owners(&data, &[]) && needs_owners(&data, &[NodeId(4)]));
+        apply(&mut data, &Command::AddOwners { unreachable: vec![NodeId(4)] }).expect("applies");
         let joining: Vec<(ShardGroupId, ShardId, NodeId)> = data
             .live_shards()
             .flat_map(|(group, shard)| shard.owners.iter().map(move |owner| (group.id, shard.id, *owner)))
@@ -196,12 +201,12 @@ pub(super) mod tests {
         assert!(!joining.is_empty() && joining.iter().all(|(.., node)| *node != NodeId(4)));
         assert!(owners(&data).iter().all(|owners| owners.len() == 2 && owners[0].0 != owners[1].0));
         for (group, shard, node) in joining {
-            apply(&mut data, &Command::NoteCopied { group, shard, node }).expect("applies");
+            apply(&mut data, &Command::FinishCopy { group, shard, node }).expect("applies");
         }
         assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
-        assert!(!wants_owners(&data, &[]));
+        assert!(!needs_owners(&data, &[]));
         // Slots are distinct on each node, so its shards spread evenly over its cores.
-        for node in left {
+        for node in remaining {
             let mut slots: Vec<u64> = data.shards_of(node).map(|(.., owner)| owner.slot).collect();
             slots.sort_unstable();
             slots.dedup();
@@ -210,12 +215,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_node_with_the_only_copy_of_something_stays() {
+    fn node_with_the_only_replica_cannot_be_removed() {
         let mut data = cluster(2);
         apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("node 1 has replicas");
-        let refused = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
-        assert!(refused.starts_with("node 1 has the only replica of 2 shards, "), "{refused}");
+        let error = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
+        assert!(error.starts_with("node 1 has the only replica of 2 shards, "), "{error}");
         assert!(apply(&mut data, &Command::RemoveNode { id: NodeId(7) }).is_err());
-        assert!(!wants_owners(&data, &[]), "a single node cannot hold more replicas");
+        assert!(!needs_owners(&data, &[]), "a single node cannot hold more replicas");
     }
 }

@@ -6,8 +6,8 @@ use super::*;
 
 const HOUR: i64 = 3_600 * 1_000_000_000;
 
-fn one_node() -> Data {
-    let mut data = Data::default();
+fn one_node() -> ClusterMeta {
+    let mut data = ClusterMeta::default();
     let node = Command::SetNode {
         id: NodeId(1),
         http_address: String::new(),
@@ -20,26 +20,26 @@ fn one_node() -> Data {
     data
 }
 
-fn create(data: &mut Data, name: &str) -> Result<Outcome, MetaError> {
+fn create_db(data: &mut ClusterMeta, name: &str) -> Result<Outcome, MetaError> {
     apply(data, &Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true })
 }
 
-fn group(data: &mut Data, timestamp: i64) -> u64 {
+fn create_group(data: &mut ClusterMeta, timestamp: i64) -> u64 {
     let command = Command::CreateShardGroup {
         database: "db".to_owned(),
         retention_policy: String::new(),
         timestamp,
-        slices: 0,
-        silent: Vec::new(),
+        shards_per_node: 0,
+        unreachable: Vec::new(),
     };
     apply(data, &command).expect("group").id
 }
 
 #[test]
-fn a_new_database_has_an_automatic_policy_and_creating_it_again_is_no_error() {
+fn create_database_adds_autogen_and_is_idempotent() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    create(&mut data, "db").expect("again");
+    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("again");
     assert_eq!(data.databases.len(), 1);
     let policy = data.retention_policy("db", "").expect("default policy");
     assert_eq!((policy.name.as_str(), policy.duration, policy.replica_n), ("autogen", 0, 1));
@@ -47,12 +47,12 @@ fn a_new_database_has_an_automatic_policy_and_creating_it_again_is_no_error() {
 }
 
 #[test]
-fn a_node_keeps_its_id_as_long_as_it_has_its_token() {
+fn join_with_the_same_token_keeps_the_node_id() {
     let mut data = one_node();
     let mut join = |id, token, member| {
         let node = NodeInfo { id: NodeId(id), cores: member as u32, ..data.nodes[0].clone() };
-        let joined = Command::Join { node, token, member, version: "1".to_owned() };
-        (apply(&mut data, &joined).map(|outcome| outcome.id), data.nodes.len(), data.members.len())
+        let command = Command::Join { node, token, member, version: "1".to_owned() };
+        (apply(&mut data, &command).map(|outcome| outcome.id), data.nodes.len(), data.members.len())
     };
     assert_eq!(join(1, 100, 4), (Ok(1), 1, 1), "a node that predates tokens");
     assert_eq!(join(0, 200, 5), (Ok(2), 2, 2));
@@ -65,32 +65,32 @@ fn a_node_keeps_its_id_as_long_as_it_has_its_token() {
 }
 
 #[test]
-fn names_that_could_escape_a_folder_are_refused() {
+fn names_that_could_escape_a_directory_are_rejected() {
     let mut data = one_node();
     for name in ["..", ".", "a/b", "a\\b", "a\u{0}", "tab\t"] {
-        assert_eq!(create(&mut data, name), Err(MetaError::InvalidName), "{name:?}");
+        assert_eq!(create_db(&mut data, name), Err(MetaError::InvalidName), "{name:?}");
     }
-    assert_eq!(create(&mut data, &"x".repeat(256)), Err(MetaError::NameTooLong));
-    assert_eq!(create(&mut data, ""), Err(MetaError::InvalidName));
+    assert_eq!(create_db(&mut data, &"x".repeat(256)), Err(MetaError::NameTooLong));
+    assert_eq!(create_db(&mut data, ""), Err(MetaError::InvalidName));
     assert!(data.databases.is_empty());
 }
 
 #[test]
-fn a_shard_group_has_a_slice_per_core_and_is_made_once() {
+fn shard_group_is_created_once_with_a_shard_per_core() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    let first = group(&mut data, 0);
-    assert_eq!(group(&mut data, 1), first);
+    create_db(&mut data, "db").expect("created");
+    let first = create_group(&mut data, 0);
+    assert_eq!(create_group(&mut data, 1), first);
     let policy = data.retention_policy("db", "autogen").expect("policy");
     assert_eq!(policy.shard_groups[0].shards.len(), 2);
-    assert_ne!(group(&mut data, 8 * 24 * HOUR), first);
+    assert_ne!(create_group(&mut data, 8 * 24 * HOUR), first);
 }
 
 #[test]
-fn a_group_made_after_the_span_changed_does_not_overlap_its_neighbours() {
+fn groups_do_not_overlap_after_shard_duration_changes() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    group(&mut data, 0);
+    create_db(&mut data, "db").expect("created");
+    create_group(&mut data, 0);
     let change = RetentionPolicyChange {
         shard_group_duration: Some(30 * 24 * HOUR),
         ..RetentionPolicyChange::default()
@@ -98,8 +98,8 @@ fn a_group_made_after_the_span_changed_does_not_overlap_its_neighbours() {
     let alter =
         Command::AlterRetentionPolicy { database: "db".to_owned(), name: "autogen".to_owned(), change };
     apply(&mut data, &alter).expect("altered");
-    group(&mut data, 10 * 24 * HOUR);
-    group(&mut data, -10 * 24 * HOUR);
+    create_group(&mut data, 10 * 24 * HOUR);
+    create_group(&mut data, -10 * 24 * HOUR);
     let policy = data.retention_policy("db", "autogen").expect("policy");
     assert_eq!(policy.shard_groups.len(), 3);
     for pair in policy.shard_groups.windows(2) {
@@ -108,66 +108,66 @@ fn a_group_made_after_the_span_changed_does_not_overlap_its_neighbours() {
 }
 
 #[test]
-fn a_group_takes_a_span_of_its_own_and_leaves_others_theirs() {
+fn explicit_group_range_is_clipped_to_existing_groups() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    let mut over = |start: i64, end: i64| {
-        let command = Command::CreateShardGroupOver {
+    create_db(&mut data, "db").expect("created");
+    let mut create_range = |start: i64, end: i64| {
+        let command = Command::CreateShardGroupWithRange {
             database: "db".to_owned(),
             retention_policy: String::new(),
             time: TimeRange::new(start, end),
-            slices: 1,
+            shards_per_node: 1,
         };
         let id = ShardGroupId(apply(&mut data, &command).expect("a group").id);
         let group = data.live_group(id).expect("the group is live");
         (id.0, group.start, group.end)
     };
-    assert_eq!(over(100, 200), (1, 100, 200));
-    assert_eq!(over(50, 150), (2, 50, 100));
-    assert_eq!(over(150, 900), (1, 100, 200), "the group that contains the start is returned");
-    assert_eq!(over(i64::MAX - 5, i64::MAX), (3, i64::MAX - 5, i64::MAX));
+    assert_eq!(create_range(100, 200), (1, 100, 200));
+    assert_eq!(create_range(50, 150), (2, 50, 100));
+    assert_eq!(create_range(150, 900), (1, 100, 200), "the group that contains the start is returned");
+    assert_eq!(create_range(i64::MAX - 5, i64::MAX), (3, i64::MAX - 5, i64::MAX));
 }
 
 #[test]
-fn policies_follow_the_rules_of_durations() {
+fn retention_policy_durations_are_validated() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    let make = |data: &mut Data, duration, span| {
+    create_db(&mut data, "db").expect("created");
+    let create_policy = |data: &mut ClusterMeta, duration, group_duration| {
         let spec = RetentionPolicySpec {
             name: "rp".to_owned(),
             duration: Some(duration),
             replica_n: Some(1),
-            shard_group_duration: span,
+            shard_group_duration: group_duration,
         };
         apply(data, &Command::CreateRetentionPolicy { database: "db".to_owned(), spec, make_default: false })
     };
-    assert_eq!(make(&mut data, 60, None), Err(MetaError::RetentionPolicyDurationTooLow));
-    assert_eq!(make(&mut data, 2 * HOUR, Some(3 * HOUR)), Err(MetaError::IncompatibleDurations));
-    make(&mut data, 2 * HOUR, None).expect("created");
-    make(&mut data, 2 * HOUR, None).expect("the same again");
-    assert_eq!(make(&mut data, 3 * HOUR, None), Err(MetaError::RetentionPolicyExists));
+    assert_eq!(create_policy(&mut data, 60, None), Err(MetaError::RetentionPolicyDurationTooLow));
+    assert_eq!(create_policy(&mut data, 2 * HOUR, Some(3 * HOUR)), Err(MetaError::IncompatibleDurations));
+    create_policy(&mut data, 2 * HOUR, None).expect("created");
+    create_policy(&mut data, 2 * HOUR, None).expect("the same again");
+    assert_eq!(create_policy(&mut data, 3 * HOUR, None), Err(MetaError::RetentionPolicyExists));
 }
 
 #[test]
-fn dropping_a_database_names_the_shards_that_go() {
+fn drop_database_returns_the_dropped_shards() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    group(&mut data, 0);
+    create_db(&mut data, "db").expect("created");
+    create_group(&mut data, 0);
     let outcome = apply(&mut data, &Command::DropDatabase { name: "db".to_owned() }).expect("dropped");
     assert_eq!(outcome.dropped_shards.len(), 2);
     assert_eq!(data.live_shards().count(), 0);
 }
 
 #[test]
-fn what_is_known_of_a_continuous_query_ends_with_it() {
+fn dropping_a_continuous_query_removes_its_progress() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("created");
     let database = data.databases[0].id;
     let run = |name: &str| ContinuousQueryRun {
         database,
         name: name.to_owned(),
         last_run: 60,
-        due_again: Vec::new(),
+        recompute: Vec::new(),
         error: String::new(),
     };
     let create_query = Command::CreateContinuousQuery {
@@ -176,9 +176,9 @@ fn what_is_known_of_a_continuous_query_ends_with_it() {
         query: "CREATE".to_owned(),
     };
     apply(&mut data, &create_query).expect("created");
-    let note = Command::NoteContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
-    apply(&mut data, &note).expect("recorded");
-    apply(&mut data, &note).expect("recorded again");
+    let record = Command::RecordContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
+    apply(&mut data, &record).expect("recorded");
+    apply(&mut data, &record).expect("recorded again");
     assert_eq!(data.continuous_query_runs, vec![run("cq")]);
     let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
     apply(&mut data, &drop).expect("dropped");
@@ -186,7 +186,7 @@ fn what_is_known_of_a_continuous_query_ends_with_it() {
 }
 
 #[test]
-fn the_decision_about_types_goes_to_an_owner_that_is_heard_of() {
+fn type_authority_moves_to_a_reachable_owner() {
     let mut data = one_node();
     for id in 2..=3 {
         let node = Command::SetNode {
@@ -199,25 +199,25 @@ fn the_decision_about_types_goes_to_an_owner_that_is_heard_of() {
         };
         apply(&mut data, &node).expect("node");
     }
-    create(&mut data, "db").expect("created");
-    let id = ShardGroupId(group(&mut data, 0));
-    let mut moved = |silent: &[u64]| {
-        let silent = silent.iter().copied().map(NodeId).collect();
-        apply(&mut data, &Command::MoveRegistrar { group: id, silent }).expect("moved");
-        data.live_group(id).expect("a group").registrar.0
+    create_db(&mut data, "db").expect("created");
+    let id = ShardGroupId(create_group(&mut data, 0));
+    let mut move_authority = |unreachable: &[u64]| {
+        let unreachable = unreachable.iter().copied().map(NodeId).collect();
+        apply(&mut data, &Command::MoveTypeAuthority { group: id, unreachable }).expect("moved");
+        data.live_group(id).expect("a group").type_authority.0
     };
-    assert_eq!(moved(&[]), 2, "the second of three");
-    assert_eq!(moved(&[3]), 2);
-    assert_eq!(moved(&[2]), 3);
-    assert_eq!(moved(&[2, 3]), 1);
-    assert_eq!(moved(&[2, 3]), 1, "repeating the command changes nothing");
+    assert_eq!(move_authority(&[]), 2, "the second of three");
+    assert_eq!(move_authority(&[3]), 2);
+    assert_eq!(move_authority(&[2]), 3);
+    assert_eq!(move_authority(&[2, 3]), 1);
+    assert_eq!(move_authority(&[2, 3]), 1, "repeating the command changes nothing");
 }
 
 #[test]
-fn a_dropped_shard_leaves_its_slot_with_a_new_id() {
+fn dropped_shard_keeps_its_position_with_a_new_id() {
     let mut data = one_node();
-    create(&mut data, "db").expect("created");
-    group(&mut data, 0);
+    create_db(&mut data, "db").expect("created");
+    create_group(&mut data, 0);
     apply(&mut data, &Command::DropShard { id: ShardId(1), now: 5 }).expect("dropped");
     let policy = data.retention_policy("db", "").expect("policy");
     let shards = &policy.shard_groups[0].shards;
@@ -227,7 +227,7 @@ fn a_dropped_shard_leaves_its_slot_with_a_new_id() {
 }
 
 #[test]
-fn a_delete_is_pending_until_every_node_with_data_has_carried_it_out() {
+fn delete_is_pending_until_every_owner_has_applied_it() {
     let mut data = one_node();
     let node = Command::SetNode {
         id: NodeId(2),
@@ -238,9 +238,9 @@ fn a_delete_is_pending_until_every_node_with_data_has_carried_it_out() {
         cores: 1,
     };
     apply(&mut data, &node).unwrap();
-    let database = DatabaseId(create(&mut data, "db").unwrap().id);
-    group(&mut data, 0);
-    let start = |data: &mut Data, time| {
+    let database = DatabaseId(create_db(&mut data, "db").unwrap().id);
+    create_group(&mut data, 0);
+    let start = |data: &mut ClusterMeta, time| {
         let target = DeleteTarget {
             database,
             retention_policy: None,
@@ -249,17 +249,17 @@ fn a_delete_is_pending_until_every_node_with_data_has_carried_it_out() {
             time,
             whole_measurements: false,
         };
-        apply(data, &Command::StartDelete { version: (7, 2), asked: NodeId(2), target }).unwrap().id
+        apply(data, &Command::StartDelete { version: (7, 2), coordinator: NodeId(2), target }).unwrap().id
     };
     let id = start(&mut data, TimeRange::new(i64::MAX / 2, i64::MAX));
-    assert_eq!(data.pending_deletes[0].left, [], "no node has data in that range");
-    apply(&mut data, &Command::NoteDelete { id, done: Vec::new() }).unwrap();
+    assert_eq!(data.pending_deletes[0].remaining, [], "no node has data in that range");
+    apply(&mut data, &Command::AcknowledgeDelete { id, done: Vec::new() }).unwrap();
     let id = start(&mut data, TimeRange::ALL);
-    assert_eq!(data.pending_deletes[0].left, [NodeId(1), NodeId(2)]);
-    for (done, left) in [(1, 1), (2, 0)] {
-        apply(&mut data, &Command::NoteDelete { id, done: vec![NodeId(done)] }).unwrap();
-        assert_eq!(data.pending_deletes.len(), left);
-        assert!(data.pending_deletes.iter().all(|delete| delete.is_answered));
+    assert_eq!(data.pending_deletes[0].remaining, [NodeId(1), NodeId(2)]);
+    for (done, pending) in [(1, 1), (2, 0)] {
+        apply(&mut data, &Command::AcknowledgeDelete { id, done: vec![NodeId(done)] }).unwrap();
+        assert_eq!(data.pending_deletes.len(), pending);
+        assert!(data.pending_deletes.iter().all(|delete| delete.is_acknowledged));
     }
     let id = start(&mut data, TimeRange::ALL);
     apply(&mut data, &Command::FinishDelete { id }).unwrap();

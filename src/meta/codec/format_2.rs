@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::coded_struct;
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
 
 use super::super::data::*;
-use super::super::shard_group::with_slots;
+use super::super::shard_group::assign_slots;
 
 pub struct State {
     index: u64,
@@ -60,7 +60,7 @@ struct Shard {
     owners: Vec<NodeId>,
 }
 
-coded_struct!(State {
+binary_struct!(State {
     index,
     cluster_id,
     nodes,
@@ -72,13 +72,13 @@ coded_struct!(State {
     last_shard_id,
     continuous_query_runs
 });
-coded_struct!(Delete { id, target });
-coded_struct!(Database { id, name, default_retention_policy, retention_policies, continuous_queries });
-coded_struct!(Policy { id, name, duration, shard_group_duration, replica_n, shard_groups, subscriptions });
-coded_struct!(Group { id, start, end, deleted_at, shards });
-coded_struct!(Shard { id, owners });
+binary_struct!(Delete { id, target });
+binary_struct!(Database { id, name, default_retention_policy, retention_policies, continuous_queries });
+binary_struct!(Policy { id, name, duration, shard_group_duration, replica_n, shard_groups, subscriptions });
+binary_struct!(Group { id, start, end, deleted_at, shards });
+binary_struct!(Shard { id, owners });
 
-impl From<State> for Data {
+impl From<State> for ClusterMeta {
     fn from(state: State) -> Self {
         Self {
             index: state.index,
@@ -98,8 +98,15 @@ impl From<State> for Data {
 
 impl From<Delete> for PendingDelete {
     fn from(delete: Delete) -> Self {
-        let (asked, left) = (NodeId(1), vec![NodeId(1)]);
-        Self { id: delete.id, version: (0, 0), asked, target: delete.target, left, is_answered: false }
+        let (coordinator, remaining) = (NodeId(1), vec![NodeId(1)]);
+        Self {
+            id: delete.id,
+            version: (0, 0),
+            coordinator,
+            target: delete.target,
+            remaining,
+            is_acknowledged: false,
+        }
     }
 }
 
@@ -135,17 +142,17 @@ impl From<Policy> for RetentionPolicyInfo {
 
 impl From<Group> for ShardGroupInfo {
     fn from(group: Group) -> Self {
-        let (ids, placed): (Vec<_>, Vec<_>) =
+        let (ids, placement): (Vec<_>, Vec<_>) =
             group.shards.into_iter().map(|shard| (shard.id, shard.owners)).unzip();
-        let registrar = placed.iter().flatten().next().copied().unwrap_or_default();
-        let owners = with_slots(group.id, placed);
+        let type_authority = placement.iter().flatten().next().copied().unwrap_or_default();
+        let owners = assign_slots(group.id, placement);
         let shards = ids.into_iter().zip(owners).map(|(id, owners)| ShardInfo { id, epoch: 0, owners });
         Self {
             id: group.id,
             start: group.start,
             end: group.end,
             deleted_at: group.deleted_at,
-            registrar,
+            type_authority,
             shards: shards.collect(),
         }
     }
@@ -163,59 +170,59 @@ mod tests {
 
     /// Metadata written by the last format 2 release after applying [`commands`], except those added later,
     /// and the `CreateShardGroup` in the test below.
-    const WRITTEN: &str = "\
+    const FORMAT_2_HEX: &str = "\
         020c63010103683a3103683a3201010201020264620272700203076175746f67656e008080c892ff839302010102ffffe7beb6ef75\
         8080e0d3c8949d010003030101040101050101000402727080808a978ca3038080c58bc6d101010101ffffc48bc6d1010000020101\
         010201010101730101097564703a2f2f683a31010263710653454c4543540101750a246172676f6e32696424010102646201010502\
         000101016d0104020004686f73740161050203026463025e780601fbffffffffffffffff01feffffffffffffffff01000502050102\
         02637178021300283c156461746162617365206e6f7420666f756e643a2078";
 
-    fn written() -> Vec<u8> {
-        let digits = WRITTEN.as_bytes().chunks(2);
+    fn format_2_bytes() -> Vec<u8> {
+        let digits = FORMAT_2_HEX.as_bytes().chunks(2);
         let byte =
             |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).expect("text"), 16).expect("hex");
         digits.map(byte).collect()
     }
 
     #[test]
-    fn a_state_of_a_release_before_the_cluster_is_that_of_a_cluster_of_one() {
-        let data = decode_data(&written()).expect("opens");
-        let mut today = Data::default();
-        let is_later = |one: &&Command| {
+    fn format_2_decodes_as_a_single_node_cluster() {
+        let data = decode_data(&format_2_bytes()).expect("opens");
+        let mut expected = ClusterMeta::default();
+        let is_newer = |one: &&Command| {
             matches!(
                 one,
                 Command::DeleteShardGroup { .. }
-                    | Command::MoveRegistrar { .. }
+                    | Command::MoveTypeAuthority { .. }
                     | Command::Join { .. }
-                    | Command::CreateShardGroupOver { .. }
+                    | Command::CreateShardGroupWithRange { .. }
             )
         };
-        for command in commands().iter().filter(|one| !is_later(one)) {
-            apply(&mut today, command).expect("applies");
+        for command in commands().iter().filter(|one| !is_newer(one)) {
+            apply(&mut expected, command).expect("applies");
         }
         let group = Command::CreateShardGroup {
             database: "db".to_owned(),
             retention_policy: "autogen".to_owned(),
             timestamp: 5,
-            slices: 3,
-            silent: Vec::new(),
+            shards_per_node: 3,
+            unreachable: Vec::new(),
         };
-        apply(&mut today, &group).expect("applies");
+        apply(&mut expected, &group).expect("applies");
         // Format 2 has no epochs.
-        for policy in &mut Arc::make_mut(&mut today.databases[0]).retention_policies {
+        for policy in &mut Arc::make_mut(&mut expected.databases[0]).retention_policies {
             for group in &mut Arc::make_mut(policy).shard_groups {
                 Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.epoch = 0);
             }
         }
-        assert_eq!(data, today);
+        assert_eq!(data, expected);
         assert_eq!(data.shards_of(NodeId(1)).count(), 5);
         assert_eq!(decode_data(&encode_data(&data)), Ok(data));
     }
 
     #[test]
-    fn a_state_of_the_first_format_has_no_runs() {
-        let mut data = Data::default();
-        apply(&mut data, &Command::Found { cluster_id: 7 }).expect("applies");
+    fn format_1_has_no_continuous_query_runs() {
+        let mut data = ClusterMeta::default();
+        apply(&mut data, &Command::Bootstrap { cluster_id: 7 }).expect("applies");
         // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero.
         assert_eq!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(data.clone()));
         assert_eq!(decode_data(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(data));
@@ -223,20 +230,20 @@ mod tests {
     }
 
     #[test]
-    fn a_group_was_made_without_a_word_about_silent_nodes() {
-        let written = [8, 2, b'd', b'b', 0, 10, 3];
+    fn legacy_create_shard_group_has_no_unreachable_nodes() {
+        let encoded = [8, 2, b'd', b'b', 0, 10, 3];
         let group = Command::CreateShardGroup {
             database: "db".to_owned(),
             retention_policy: String::new(),
             timestamp: 5,
-            slices: 3,
-            silent: Vec::new(),
+            shards_per_node: 3,
+            unreachable: Vec::new(),
         };
-        assert_eq!(decode_command(&written), Ok(group));
+        assert_eq!(decode_command(&encoded), Ok(group));
     }
 
     #[test]
-    fn a_delete_was_started_without_a_version() {
+    fn legacy_start_delete_has_no_version() {
         let target = DeleteTarget {
             database: DatabaseId(2),
             retention_policy: None,
@@ -245,13 +252,13 @@ mod tests {
             time: TimeRange::new(0, 5),
             whole_measurements: true,
         };
-        let started = Command::StartDelete { version: (0, 0), asked: NodeId(1), target };
-        assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(started));
+        let expected = Command::StartDelete { version: (0, 0), coordinator: NodeId(1), target };
+        assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(expected));
     }
 
     #[test]
-    fn a_truncated_state_is_refused() {
-        let bytes = written();
+    fn truncated_metadata_is_rejected() {
+        let bytes = format_2_bytes();
         for length in 0..bytes.len() {
             assert!(decode_data(&bytes[..length]).is_err(), "{length} bytes");
         }

@@ -6,8 +6,8 @@
 mod format_2;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, Coded, take_byte};
-use tidemark_engine::{coded_enum, coded_struct};
+use tidemark_engine::model::binary::{self, BinaryCodec, take_byte};
+use tidemark_engine::{binary_enum, binary_struct};
 
 use super::command::*;
 use super::data::*;
@@ -20,7 +20,7 @@ const FORMAT_WITHOUT_SLOTS: u8 = 2;
 const FORMAT_WITHOUT_RUNS: u8 = 1;
 
 pub fn encode_command(command: &Command) -> Vec<u8> {
-    binary::bytes_of(command)
+    binary::encode(command)
 }
 
 pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
@@ -28,30 +28,30 @@ pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
     if bytes.is_empty() { Ok(command) } else { Err(Malformed("trailing bytes after a command")) }
 }
 
-pub fn encode_data(data: &Data) -> Vec<u8> {
+pub fn encode_data(data: &ClusterMeta) -> Vec<u8> {
     let mut out = vec![FORMAT];
     data.put(&mut out);
     out
 }
 
-pub fn decode_data(bytes: &[u8]) -> Result<Data, Malformed> {
+pub fn decode_data(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
     let (format, rest) = bytes.split_first().ok_or(Malformed("empty metadata"))?;
     match *format {
-        FORMAT => binary::whole(rest),
-        FORMAT_WITHOUT_SLOTS => binary::whole::<format_2::State>(rest).map(Data::from),
+        FORMAT => binary::decode_exact(rest),
+        FORMAT_WITHOUT_SLOTS => binary::decode_exact::<format_2::State>(rest).map(ClusterMeta::from),
         FORMAT_WITHOUT_RUNS => {
             // Append an empty list of runs to get format 2.
-            binary::whole::<format_2::State>(&[rest, &[0]].concat()).map(Data::from)
+            binary::decode_exact::<format_2::State>(&[rest, &[0]].concat()).map(ClusterMeta::from)
         }
         _ => Err(Malformed("unknown metadata format")),
     }
 }
 
-coded_enum!(Privilege { 0 => None, 1 => Read, 2 => Write, 3 => All });
-coded_enum!(SubscriptionMode { 0 => All, 1 => Any });
-coded_struct!(NodeInfo { id, http_address, tcp_address, is_meta, is_data, cores });
-coded_struct!(DatabaseInfo { id, name, default_retention_policy, retention_policies, continuous_queries });
-coded_struct!(RetentionPolicyInfo {
+binary_enum!(Privilege { 0 => None, 1 => Read, 2 => Write, 3 => All });
+binary_enum!(SubscriptionMode { 0 => All, 1 => Any });
+binary_struct!(NodeInfo { id, http_address, tcp_address, is_meta, is_data, cores });
+binary_struct!(DatabaseInfo { id, name, default_retention_policy, retention_policies, continuous_queries });
+binary_struct!(RetentionPolicyInfo {
     id,
     name,
     duration,
@@ -60,19 +60,19 @@ coded_struct!(RetentionPolicyInfo {
     shard_groups,
     subscriptions
 });
-coded_struct!(ShardGroupInfo { id, start, end, deleted_at, registrar, shards });
-coded_struct!(ShardInfo { id, epoch, owners });
-coded_struct!(ShardOwner { node, slot, state });
-coded_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
-coded_struct!(ContinuousQueryInfo { name, query });
-coded_struct!(ContinuousQueryRun { database, name, last_run, due_again, error });
-coded_struct!(SubscriptionInfo { name, mode, destinations });
-coded_struct!(UserInfo { name, hash, admin, privileges });
-coded_struct!(PendingDelete { id, version, asked, target, left, is_answered });
-coded_struct!(DeleteTarget { database, retention_policy, measurements, series, time, whole_measurements });
-coded_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
-coded_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
-coded_struct!(Data {
+binary_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards });
+binary_struct!(ShardInfo { id, epoch, owners });
+binary_struct!(ShardOwner { node, slot, state });
+binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
+binary_struct!(ContinuousQueryInfo { name, query });
+binary_struct!(ContinuousQueryRun { database, name, last_run, recompute, error });
+binary_struct!(SubscriptionInfo { name, mode, destinations });
+binary_struct!(UserInfo { name, hash, admin, privileges });
+binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
+binary_struct!(DeleteTarget { database, retention_policy, measurements, series, time, whole_measurements });
+binary_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
+binary_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
+binary_struct!(ClusterMeta {
     index,
     cluster_id,
     nodes,
@@ -85,13 +85,13 @@ coded_struct!(Data {
     continuous_query_runs,
     members
 });
-coded_struct!(MemberInfo { node, token, member, version });
-coded_struct!(ShardMove { group, shard, from, to });
+binary_struct!(MemberInfo { node, token, member, version });
+binary_struct!(ShardMove { group, shard, from, to });
 
 /// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
-macro_rules! coded_command {
+macro_rules! binary_command {
     ($($number:literal => $variant:ident { $($field:ident),* }),* $(,)?) => {
-        impl Coded for Command {
+        impl BinaryCodec for Command {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Command::$variant { $($field),* } => {
@@ -104,21 +104,21 @@ macro_rules! coded_command {
             fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
                 Ok(match take_byte(bytes)? {
                     $($number => {
-                        $(let $field = Coded::take(bytes)?;)*
+                        $(let $field = BinaryCodec::take(bytes)?;)*
                         Command::$variant { $($field),* }
                     })*
                     // Legacy encodings from releases without clustering.
                     20 => Command::StartDelete {
                         version: (0, 0),
-                        asked: NodeId(1),
-                        target: Coded::take(bytes)?,
+                        coordinator: NodeId(1),
+                        target: BinaryCodec::take(bytes)?,
                     },
                     8 => Command::CreateShardGroup {
-                        database: Coded::take(bytes)?,
-                        retention_policy: Coded::take(bytes)?,
-                        timestamp: Coded::take(bytes)?,
-                        slices: Coded::take(bytes)?,
-                        silent: Vec::new(),
+                        database: BinaryCodec::take(bytes)?,
+                        retention_policy: BinaryCodec::take(bytes)?,
+                        timestamp: BinaryCodec::take(bytes)?,
+                        shards_per_node: BinaryCodec::take(bytes)?,
+                        unreachable: Vec::new(),
                     },
                     _ => return Err(Malformed("unknown command")),
                 })
@@ -127,8 +127,8 @@ macro_rules! coded_command {
     };
 }
 
-coded_command! {
-    1 => Found { cluster_id },
+binary_command! {
+    1 => Bootstrap { cluster_id },
     2 => SetNode { id, http_address, tcp_address, is_meta, is_data, cores },
     3 => CreateDatabase { name, spec, autocreate },
     4 => DropDatabase { name },
@@ -148,19 +148,19 @@ coded_command! {
     19 => CreateSubscription { database, retention_policy, name, mode, destinations },
     21 => FinishDelete { id },
     22 => DropSubscription { database, retention_policy, name },
-    23 => NoteContinuousQueryRuns { runs },
+    23 => RecordContinuousQueryRuns { runs },
     24 => Join { node, token, member, version },
-    25 => CreateShardGroup { database, retention_policy, timestamp, slices, silent },
-    26 => MoveRegistrar { group, silent },
-    27 => StartDelete { version, asked, target },
-    28 => NoteDelete { id, done },
+    25 => CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable },
+    26 => MoveTypeAuthority { group, unreachable },
+    27 => StartDelete { version, coordinator, target },
+    28 => AcknowledgeDelete { id, done },
     29 => RemoveNode { id },
-    30 => AddOwners { silent },
-    31 => NoteCopied { group, shard, node },
+    30 => AddOwners { unreachable },
+    31 => FinishCopy { group, shard, node },
     32 => MoveShards { moves },
-    33 => NoteLeft { left },
-    34 => GiveUpCopy { group, shard, node },
-    40 => CreateShardGroupOver { database, retention_policy, time, slices },
+    33 => FinishMoves { owners },
+    34 => DropReplica { group, shard, node },
+    40 => CreateShardGroupWithRange { database, retention_policy, time, shards_per_node },
 }
 
 #[cfg(test)]
@@ -173,9 +173,9 @@ pub(super) mod tests {
 
     /// Returns most kinds of commands, in an order in which all of them succeed.
     pub fn commands() -> Vec<Command> {
-        let text = |text: &str| text.to_owned();
+        let string = |string: &str| string.to_owned();
         let spec = RetentionPolicySpec {
-            name: text("rp"),
+            name: string("rp"),
             duration: Some(7_200_000_000_000),
             replica_n: Some(1),
             shard_group_duration: None,
@@ -183,58 +183,62 @@ pub(super) mod tests {
         let filter = TagFilter::And(vec![
             TagFilter::Equal { name: b"host".to_vec(), value: b"a".to_vec() },
             TagFilter::Or(vec![
-                TagFilter::NotMatches { name: b"dc".to_vec(), pattern: text("^x") },
+                TagFilter::NotMatches { name: b"dc".to_vec(), pattern: string("^x") },
                 TagFilter::Constant(true),
             ]),
         ]);
         vec![
-            Command::Found { cluster_id: 99 },
+            Command::Bootstrap { cluster_id: 99 },
             Command::SetNode {
                 id: NodeId(1),
-                http_address: text("h:1"),
-                tcp_address: text("h:2"),
+                http_address: string("h:1"),
+                tcp_address: string("h:2"),
                 is_meta: true,
                 is_data: true,
                 cores: 2,
             },
-            Command::CreateDatabase { name: text("db"), spec: None, autocreate: true },
-            Command::CreateRetentionPolicy { database: text("db"), spec, make_default: true },
+            Command::CreateDatabase { name: string("db"), spec: None, autocreate: true },
+            Command::CreateRetentionPolicy { database: string("db"), spec, make_default: true },
             Command::CreateShardGroup {
-                database: text("db"),
-                retention_policy: text("rp"),
+                database: string("db"),
+                retention_policy: string("rp"),
                 timestamp: -5,
-                slices: 0,
-                silent: vec![NodeId(7)],
+                shards_per_node: 0,
+                unreachable: vec![NodeId(7)],
             },
-            Command::CreateShardGroupOver {
-                database: text("db"),
-                retention_policy: text("rp"),
+            Command::CreateShardGroupWithRange {
+                database: string("db"),
+                retention_policy: string("rp"),
                 time: TimeRange::new(-20, -10),
-                slices: 1,
+                shards_per_node: 1,
             },
-            Command::CreateUser { name: text("u"), hash: text("$argon2id$"), admin: true },
-            Command::SetPrivilege { user: text("u"), database: text("db"), privilege: Privilege::Read },
-            Command::CreateContinuousQuery { database: text("db"), name: text("cq"), query: text("SELECT") },
-            Command::NoteContinuousQueryRuns {
+            Command::CreateUser { name: string("u"), hash: string("$argon2id$"), admin: true },
+            Command::SetPrivilege { user: string("u"), database: string("db"), privilege: Privilege::Read },
+            Command::CreateContinuousQuery {
+                database: string("db"),
+                name: string("cq"),
+                query: string("SELECT"),
+            },
+            Command::RecordContinuousQueryRuns {
                 runs: vec![ContinuousQueryRun {
                     // Ids come from one sequence. The node has 1, so the database has 2.
                     database: DatabaseId(2),
-                    name: text("cq"),
+                    name: string("cq"),
                     last_run: 60,
-                    due_again: vec![TimeRange::new(-10, 0), TimeRange::new(20, 30)],
-                    error: text("database not found: x"),
+                    recompute: vec![TimeRange::new(-10, 0), TimeRange::new(20, 30)],
+                    error: string("database not found: x"),
                 }],
             },
             Command::CreateSubscription {
-                database: text("db"),
-                retention_policy: text("rp"),
-                name: text("s"),
+                database: string("db"),
+                retention_policy: string("rp"),
+                name: string("s"),
                 mode: SubscriptionMode::Any,
-                destinations: vec![text("udp://h:1")],
+                destinations: vec![string("udp://h:1")],
             },
             Command::StartDelete {
                 version: (0, 0),
-                asked: NodeId(1),
+                coordinator: NodeId(1),
                 target: DeleteTarget {
                     database: DatabaseId(2),
                     retention_policy: None,
@@ -244,27 +248,27 @@ pub(super) mod tests {
                     whole_measurements: false,
                 },
             },
-            Command::MoveRegistrar { group: ShardGroupId(1), silent: vec![NodeId(300)] },
+            Command::MoveTypeAuthority { group: ShardGroupId(1), unreachable: vec![NodeId(300)] },
             Command::DeleteShardGroup { id: ShardGroupId(1), now: 7 },
             Command::Join {
                 node: NodeInfo {
                     id: NodeId(0),
-                    http_address: text("i:1"),
-                    tcp_address: text("i:2"),
+                    http_address: string("i:1"),
+                    tcp_address: string("i:2"),
                     is_meta: false,
                     is_data: true,
                     cores: 4,
                 },
                 token: u64::MAX,
                 member: 12,
-                version: text("1.0.0"),
+                version: string("1.0.0"),
             },
         ]
     }
 
     #[test]
-    fn commands_and_the_state_they_lead_to_read_back() {
-        let mut data = Data::default();
+    fn commands_and_metadata_round_trip() {
+        let mut data = ClusterMeta::default();
         for command in commands() {
             assert_eq!(decode_command(&encode_command(&command)), Ok(command.clone()));
             apply(&mut data, &command).expect("applies");
@@ -273,7 +277,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn truncated_bytes_are_refused() {
+    fn truncated_commands_are_rejected() {
         for command in commands() {
             let bytes = encode_command(&command);
             for length in 0..bytes.len() {
@@ -284,7 +288,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_command(&bytes);
             let _ = decode_data(&bytes);
         }

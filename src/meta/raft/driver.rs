@@ -21,12 +21,12 @@ use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
 use super::log::Log;
-use super::message::{self, message_bytes, take_message};
+use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
-use super::state_machine::{Catalogue, Proposal, Seat, as_conf_change, changes_of};
-use super::{Applied, Asked, Decision, Leader, Shared};
+use super::state_machine::{MemberRole, Proposal, StateMachine, decode_changes, to_conf_change};
+use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
-use crate::store::{State, Store};
+use crate::store::{SnapshotState, Store};
 
 /// The Raft tick interval. The election timeout is between one and two times [`ELECTION_TICKS`]. Every
 /// heartbeat wakes all nodes.
@@ -35,12 +35,12 @@ const ELECTION_TICKS: usize = 5;
 const HEARTBEAT_TICKS: usize = 2;
 
 /// How long a leader that is shutting down waits for the leadership transfer.
-const GIVE_WAY_MAX: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits on the applied entries that are retained after a snapshot, so that briefly absent members can catch
 /// up.
-const KEPT_ENTRIES: usize = 1_000;
-const KEPT_BYTES: usize = 256 * 1024;
+const RETAINED_ENTRIES_MAX: usize = 1_000;
+const RETAINED_BYTES_MAX: usize = 256 * 1024;
 
 /// Limits on entry bytes per message, messages in flight per member, and uncommitted bytes.
 const MESSAGE_BYTES: u64 = 64 * 1024;
@@ -51,7 +51,7 @@ const UNCOMMITTED_BYTES: u64 = 1024 * 1024;
 pub enum Input {
     Propose {
         command: Command,
-        answer: flume::Sender<Decision>,
+        reply: flume::Sender<ProposalResult>,
     },
     /// A proposal that another node forwarded to the leader.
     Forwarded(Vec<u8>),
@@ -63,31 +63,31 @@ pub enum Input {
 }
 
 /// Reports whether a batch of messages was delivered.
-struct Sent {
+struct DeliveryReport {
     member: u64,
     /// Whether the batch was a single snapshot message.
-    is_state: bool,
-    has_arrived: bool,
+    is_snapshot: bool,
+    is_delivered: bool,
 }
 
 /// The Raft driver. Each process has one, on core 0.
 pub struct Driver<D: Disk> {
     pub(super) raw: RawNode<Log>,
     store: Store<D>,
-    pub(super) catalogue: Catalogue,
+    pub(super) state_machine: StateMachine,
     /// The configuration as of the last applied entry.
     pub(super) members: ConfState,
     applied: u64,
     pub(super) shared: Rc<Shared>,
     inbox: flume::Receiver<Input>,
-    tell: flume::Sender<Applied>,
-    sent: (flume::Sender<Sent>, flume::Receiver<Sent>),
+    updates: flume::Sender<MetaUpdate>,
+    deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
-    pub(super) heard_ns: HashMap<u64, u64>,
-    ticked_ns: u64,
-    pub(super) members_seen_ns: u64,
+    pub(super) last_contact_ns: HashMap<u64, u64>,
+    last_tick_ns: u64,
+    pub(super) last_membership_check_ns: u64,
     /// The pending stop request and the time it arrived.
     stop: Option<(flume::Sender<Result<()>>, u64)>,
 }
@@ -105,8 +105,8 @@ fn raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
         max_uncommitted_size: UNCOMMITTED_BYTES,
         ..Config::default()
     };
-    let silent = slog::Logger::root(slog::Discard, slog::o!());
-    RawNode::new(&config, log, &silent)
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    RawNode::new(&config, log, &logger)
         .map_err(|error| Error::Invalid(format!("failed to start Raft: {error}")))
 }
 
@@ -121,19 +121,19 @@ fn is_only_voter(members: &ConfState, member: u64) -> bool {
 }
 
 /// Returns whether the entry is a configuration change that adds a voter.
-fn gives_votes(entry: &Entry) -> bool {
-    let changes = changes_of(&entry.context);
+fn adds_voter(entry: &Entry) -> bool {
+    let changes = decode_changes(&entry.context);
     entry.get_entry_type() != EntryType::EntryNormal
-        && changes.is_ok_and(|changes| changes.iter().any(|change| change.seat == Seat::Voter))
+        && changes.is_ok_and(|changes| changes.iter().any(|change| change.role == MemberRole::Voter))
 }
 
 fn nanos(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
 
-fn newer_release(what: &str) -> Error {
+fn unsupported_format(detail: &str) -> Error {
     Error::Invalid(format!(
-        "cluster metadata is in a format that this version cannot read ({what}); upgrade Tidemark"
+        "cluster metadata is in a format that this version cannot read ({detail}); upgrade Tidemark"
     ))
 }
 
@@ -141,14 +141,14 @@ impl<D: Disk> Driver<D> {
     /// Creates the driver and applies the entries that are known to be committed.
     pub fn new(
         store: Store<D>,
-        state: State,
+        state: SnapshotState,
         mut log: Log,
         shared: Rc<Shared>,
         inbox: flume::Receiver<Input>,
-        tell: flume::Sender<Applied>,
+        updates: flume::Sender<MetaUpdate>,
     ) -> Result<Self> {
-        let State { member, index, members, catalogue, .. } = state;
-        if is_only_voter(&members, member) && !log.all().iter().any(gives_votes) {
+        let SnapshotState { member, index, members, state_machine, .. } = state;
+        if is_only_voter(&members, member) && !log.all().iter().any(adds_voter) {
             // Every entry that the only voter has persisted is committed.
             log.hard_state.commit = log.last();
         }
@@ -156,21 +156,21 @@ impl<D: Disk> Driver<D> {
         let mut driver = Self {
             raw: raw_node(member, index, log)?,
             store,
-            catalogue,
+            state_machine,
             members,
             applied: index,
             inbox,
-            tell,
-            sent: flume::unbounded(),
+            updates,
+            deliveries: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             routes: HashMap::new(),
-            heard_ns: HashMap::new(),
-            ticked_ns: now_ns,
-            members_seen_ns: now_ns,
+            last_contact_ns: HashMap::new(),
+            last_tick_ns: now_ns,
+            last_membership_check_ns: now_ns,
             stop: None,
             shared,
         };
-        driver.draw_patience();
+        driver.randomize_election_timeout();
         if driver.raw.has_ready() {
             let mut ready = driver.raw.ready();
             let committed = ready.take_committed_entries();
@@ -178,21 +178,21 @@ impl<D: Disk> Driver<D> {
             driver.apply(committed)?;
             driver.raw.advance_apply_to(driver.applied);
         }
-        driver.show();
+        driver.publish_status();
         Ok(driver)
     }
 
     pub async fn run(mut self) {
-        while self.hear().await {
+        while self.receive().await {
             self.tick();
             self.send_proposals();
-            while !self.is_refused() && self.raw.has_ready() {
-                if let Err(error) = self.work().await {
-                    self.fail(error);
+            while !self.has_failed() && self.raw.has_ready() {
+                if let Err(error) = self.process_ready().await {
+                    self.handle_error(error);
                 }
                 self.send_proposals();
             }
-            self.show();
+            self.publish_status();
             if self.may_stop() {
                 let closed = self.store.close().await;
                 if let Some((done, _)) = self.stop.take() {
@@ -204,25 +204,27 @@ impl<D: Disk> Driver<D> {
     }
 
     /// Waits for input and handles it (step 1). Returns `false` once all handles have been dropped.
-    async fn hear(&mut self) -> bool {
-        let first = match self.needs_clock() {
+    async fn receive(&mut self) -> bool {
+        let first = match self.needs_ticks() {
             false => Some(self.inbox.recv_async().await),
             true => {
                 let is_idle = self.proposals.is_empty() && self.stop.is_none();
-                let due_ns = self.ticked_ns + nanos(TICK) * if is_idle { self.quiet_ticks() } else { 1 };
+                let due_ns = self.last_tick_ns + nanos(TICK) * if is_idle { self.idle_ticks() } else { 1 };
                 let wait = Duration::from_nanos(due_ns.saturating_sub(self.now_ns()));
                 self.shared.runtime.timeout(wait, self.inbox.recv_async()).await
             }
         };
         match first {
             Some(Err(_)) => return false,
-            Some(Ok(input)) => self.take(input),
+            Some(Ok(input)) => self.handle_input(input),
             None => {}
         }
         while let Ok(input) = self.inbox.try_recv() {
-            self.take(input);
+            self.handle_input(input);
         }
-        while let Ok(Sent { member, is_state, has_arrived }) = self.sent.1.try_recv() {
+        while let Ok(DeliveryReport { member, is_snapshot: is_state, is_delivered: has_arrived }) =
+            self.deliveries.1.try_recv()
+        {
             match (is_state, has_arrived) {
                 (true, true) => self.raw.report_snapshot(member, SnapshotStatus::Finish),
                 (true, false) => self.raw.report_snapshot(member, SnapshotStatus::Failure),
@@ -235,36 +237,36 @@ impl<D: Disk> Driver<D> {
 
     /// Returns how many ticks the driver may sleep through before a heartbeat is due (leader) or overdue
     /// (follower). Wakeups are the main cost of an idle node.
-    fn quiet_ticks(&self) -> u64 {
+    fn idle_ticks(&self) -> u64 {
         let raft = &self.raw.raft;
-        let left = match raft.state {
+        let remaining = match raft.state {
             StateRole::Leader => HEARTBEAT_TICKS.saturating_sub(raft.heartbeat_elapsed()),
             _ if raft.leader_id != 0 => (HEARTBEAT_TICKS + 1).saturating_sub(raft.election_elapsed),
             _ => 0,
         };
-        left.max(1) as u64
+        remaining.max(1) as u64
     }
 
     /// Returns the number of ticks elapsed since the last call.
     fn take_ticks(&mut self) -> u64 {
-        let passed = (self.now_ns() - self.ticked_ns) / nanos(TICK);
-        self.ticked_ns += passed * nanos(TICK);
-        passed
+        let elapsed = (self.now_ns() - self.last_tick_ns) / nanos(TICK);
+        self.last_tick_ns += elapsed * nanos(TICK);
+        elapsed
     }
 
-    fn needs_clock(&self) -> bool {
-        !self.is_refused() && !self.is_alone() || self.stop.is_some()
+    fn needs_ticks(&self) -> bool {
+        !self.has_failed() && !self.is_alone() || self.stop.is_some()
     }
 
     /// Returns whether this is the only node in the cluster.
     fn is_alone(&self) -> bool {
         is_only_voter(&self.members, self.shared.member)
             && self.members.learners.is_empty()
-            && self.catalogue.data.members.len() <= 1
+            && self.state_machine.data.members.len() <= 1
     }
 
-    fn is_refused(&self) -> bool {
-        self.shared.refusal.borrow().is_some()
+    fn has_failed(&self) -> bool {
+        self.shared.fatal_error.borrow().is_some()
     }
 
     fn now_ns(&self) -> u64 {
@@ -275,20 +277,20 @@ impl<D: Disk> Driver<D> {
         self.raw.raft.state == StateRole::Leader
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Propose { answer, .. } if self.is_refused() => {
-                let refusal = self.shared.refusal.borrow().clone().unwrap_or(Error::Closed);
-                let _ = answer.send(Decision::unavailable(refusal));
+            Input::Propose { reply: answer, .. } if self.has_failed() => {
+                let error = self.shared.fatal_error.borrow().clone().unwrap_or(Error::Closed);
+                let _ = answer.send(ProposalResult::unavailable(error));
             }
-            Input::Propose { command, answer } => {
+            Input::Propose { command, reply: answer } => {
                 let now_ns = self.now_ns();
                 self.proposals.add(command, answer, now_ns);
             }
             Input::Forwarded(proposal) => {
-                self.lead_if_alone();
+                self.campaign_if_only_voter();
                 // If the proposal is dropped, its proposer retries it.
-                if self.is_leader() && binary::whole::<Proposal>(&proposal).is_ok() {
+                if self.is_leader() && binary::decode_exact::<Proposal>(&proposal).is_ok() {
                     let _ = self.raw.propose(Vec::new(), proposal);
                 }
             }
@@ -298,30 +300,30 @@ impl<D: Disk> Driver<D> {
     }
 
     fn step(&mut self, from: NodeId, bytes: &[u8]) {
-        let message = match take_message(bytes, self.shared.member) {
+        let message = match decode_message(bytes, self.shared.member) {
             Ok(message) => message,
             Err(malformed) => {
                 tracing::debug!(node = from.0, reason = malformed.0, "ignoring malformed Raft message");
                 return;
             }
         };
-        if self.is_refused() {
+        if self.has_failed() {
             return;
         }
-        let is_leaders =
+        let is_leader_heartbeat =
             message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term;
-        if is_leaders && message.commit > self.raw.raft.raft_log.last_index() {
+        if is_leader_heartbeat && message.commit > self.raw.raft.raft_log.last_index() {
             // This node has lost acknowledged state, so it could vote twice in a term. The library would also
             // panic.
             let reason = "the local Raft log is missing entries that this node already acknowledged; delete \
                  the meta directory and rejoin the cluster";
-            return self.refuse(Error::Invalid(reason.to_owned()));
+            return self.halt(Error::Invalid(reason.to_owned()));
         }
-        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_written() {
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_log_persisted() {
             return;
         }
         self.routes.insert(message.from, from);
-        self.heard_ns.insert(message.from, self.now_ns());
+        self.last_contact_ns.insert(message.from, self.now_ns());
         let sender = message.from;
         // An error only means that the message is stale.
         let _ = self.raw.step(message);
@@ -329,45 +331,45 @@ impl<D: Disk> Driver<D> {
             // Discard the ticks that elapsed before this message from the leader.
             self.take_ticks();
         }
-        self.draw_patience();
+        self.randomize_election_timeout();
     }
 
     /// Picks the election timeout with the runtime's random source, because the library's own is not
     /// reproducible.
-    fn draw_patience(&mut self) {
+    fn randomize_election_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
-            let more = self.shared.runtime.random() as usize % ELECTION_TICKS;
-            self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + more);
+            let jitter = self.shared.runtime.random() as usize % ELECTION_TICKS;
+            self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + jitter);
         }
     }
 
     /// Returns whether the whole log is on disk. The library panics if the only voter becomes leader before
     /// that.
-    fn is_written(&self) -> bool {
+    fn is_log_persisted(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         log.persisted == log.last_index()
     }
 
     fn tick(&mut self) {
-        if !self.is_leader() && !self.is_written() {
+        if !self.is_leader() && !self.is_log_persisted() {
             return;
         }
         let now_ns = self.now_ns();
-        if !self.needs_clock() {
-            self.ticked_ns = now_ns;
+        if !self.needs_ticks() {
+            self.last_tick_ns = now_ns;
             return;
         }
-        self.proposals.give_up_old(now_ns);
+        self.proposals.expire(now_ns);
         let missed = self.take_ticks();
-        if missed == 0 || self.is_refused() {
+        if missed == 0 || self.has_failed() {
             return;
         }
         // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
         // must not mistake its own stall for a leader failure.
-        let ticks = missed.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.quiet_ticks() });
+        let ticks = missed.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.idle_ticks() });
         for _ in 0..ticks {
             self.raw.tick();
-            self.draw_patience();
+            self.randomize_election_timeout();
         }
         if self.is_leader() {
             self.change_members(now_ns);
@@ -375,19 +377,19 @@ impl<D: Disk> Driver<D> {
     }
 
     /// Starts an election if this node is the only voter and is not the leader yet.
-    fn lead_if_alone(&mut self) {
-        let is_alone = is_only_voter(&self.members, self.shared.member);
-        if is_alone && !self.is_refused() && !self.is_leader() && self.is_written() {
+    fn campaign_if_only_voter(&mut self) {
+        let is_sole_voter = is_only_voter(&self.members, self.shared.member);
+        if is_sole_voter && !self.has_failed() && !self.is_leader() && self.is_log_persisted() {
             let _ = self.raw.campaign();
-            self.draw_patience();
+            self.randomize_election_timeout();
         }
     }
 
     fn send_proposals(&mut self) {
-        if self.proposals.is_empty() || self.is_refused() {
+        if self.proposals.is_empty() || self.has_failed() {
             return;
         }
-        self.lead_if_alone();
+        self.campaign_if_only_voter();
         let (term, is_leader, now_ns) = (self.raw.raft.term, self.is_leader(), self.now_ns());
         let (leader, shared, raw) = (self.leader_node(), &self.shared, &mut self.raw);
         self.proposals.send(term, is_leader, now_ns, |bytes| match leader {
@@ -395,9 +397,9 @@ impl<D: Disk> Driver<D> {
             _ if is_leader => raw.propose(Vec::new(), bytes).is_ok(),
             None => false,
             Some(node) => {
-                let asked = shared.link.ask(node, Asked::Propose, bytes);
+                let response = shared.transport.call(node, RaftRpc::Propose, bytes);
                 shared.runtime.spawn(Priority::Control, async move {
-                    asked.await;
+                    response.await;
                 });
                 true
             }
@@ -412,33 +414,34 @@ impl<D: Disk> Driver<D> {
     }
 
     pub(super) fn node_of(&self, member: u64) -> Option<NodeId> {
-        self.catalogue.node_of(member).or_else(|| self.routes.get(&member).copied())
+        self.state_machine.node_of(member).or_else(|| self.routes.get(&member).copied())
     }
 
     /// Persists and applies the library's current `Ready` (steps 2 and 3).
-    async fn work(&mut self) -> Result<()> {
+    async fn process_ready(&mut self) -> Result<()> {
         let mut ready = self.raw.ready();
         let committed = ready.take_committed_entries();
         self.shared.is_applying.set(!committed.is_empty());
-        let (mut early, mut late) = (ready.take_messages(), ready.take_persisted_messages());
+        let (mut before_persist, mut after_persist) =
+            (ready.take_messages(), ready.take_persisted_messages());
         let mut hard_state = ready.hs().unwrap_or(&self.raw.store().hard_state).clone();
         if hard_state.term > self.raw.store().hard_state.term {
             // The only voter becomes leader without waiting for votes. If it crashed before persisting its
             // term, it would reuse that term, and learners would hold different entries with the same index
             // and term.
-            late.append(&mut early);
+            after_persist.append(&mut before_persist);
         }
-        self.send(early);
+        self.send(before_persist);
         if !ready.snapshot().is_empty() {
-            let state = self.state_of(ready.snapshot())?;
+            let state = self.decode_snapshot(ready.snapshot())?;
             hard_state.commit = hard_state.commit.max(state.index);
-            let before = (state.index, state.term);
-            self.store.replace(&state, before, &hard_state, ready.entries()).await?;
+            let log_base = (state.index, state.term);
+            self.store.replace(&state, log_base, &hard_state, ready.entries()).await?;
             *self.raw.mut_store() = Log::after(state.index, state.term, state.members.clone());
-            self.take_over(state);
-        } else if self.store.needs_state {
-            let (before, state) = (self.raw.store().before(), self.state());
-            self.store.replace(&state, before, &hard_state, ready.entries()).await?;
+            self.install_snapshot(state);
+        } else if self.store.needs_snapshot {
+            let (log_base, state) = (self.raw.store().base(), self.state());
+            self.store.replace(&state, log_base, &hard_state, ready.entries()).await?;
         } else if ready.must_sync() || hard_state.commit > self.raw.store().hard_state.commit {
             // Persist even if only the commit index advanced, so that published metadata survives a crash.
             // Otherwise the next startup could find rows of unknown shards.
@@ -448,7 +451,7 @@ impl<D: Disk> Driver<D> {
         log.hard_state = hard_state;
         assert!(log.append(ready.entries()), "BUG: Raft produced a gap in its log");
 
-        self.send(late);
+        self.send(after_persist);
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().hard_state.commit = commit;
@@ -464,15 +467,15 @@ impl<D: Disk> Driver<D> {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, 0);
         }
-        self.draw_patience();
-        self.tend_log().await;
+        self.randomize_election_timeout();
+        self.maintain_log().await;
         Ok(())
     }
 
     fn send(&mut self, messages: Vec<Message>) {
         let mut by_member: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
         for message in messages {
-            let Some(bytes) = message_bytes(&message) else { continue };
+            let Some(bytes) = encode_message(&message) else { continue };
             match message.get_msg_type() {
                 // Snapshots are large, and the library needs a delivery report for each.
                 MessageType::MsgSnapshot => self.send_bundle(message.to, vec![bytes], true),
@@ -484,125 +487,129 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    fn send_bundle(&self, member: u64, messages: Vec<Vec<u8>>, is_state: bool) {
-        let sent = self.sent.0.clone();
+    fn send_bundle(&self, member: u64, messages: Vec<Vec<u8>>, is_snapshot: bool) {
+        let deliveries = self.deliveries.0.clone();
         let Some(node) = self.node_of(member) else {
-            let _ = sent.send(Sent { member, is_state, has_arrived: false });
+            let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered: false });
             return;
         };
-        let asked = self.shared.link.ask(node, Asked::Messages, message::bundle(&messages));
+        let response = self.shared.transport.call(node, RaftRpc::Messages, message::bundle(&messages));
         self.shared.runtime.spawn(Priority::Control, async move {
-            let has_arrived = asked.await.is_some();
-            let _ = sent.send(Sent { member, is_state, has_arrived });
+            let is_delivered = response.await.is_some();
+            let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered });
         });
     }
 
     /// Returns the state as of the last applied entry.
-    fn state(&self) -> State {
+    fn state(&self) -> SnapshotState {
         let (index, log) = (self.applied, self.raw.store());
-        State {
+        SnapshotState {
             member: self.shared.member,
             index,
-            term: log.term(index).unwrap_or(log.before().1),
+            term: log.term(index).unwrap_or(log.base().1),
             members: self.members.clone(),
-            catalogue: self.catalogue.clone(),
+            state_machine: self.state_machine.clone(),
         }
     }
 
-    fn state_of(&self, snapshot: &Snapshot) -> Result<State> {
+    fn decode_snapshot(&self, snapshot: &Snapshot) -> Result<SnapshotState> {
         let meta = snapshot.get_metadata();
-        let catalogue =
-            Catalogue::from_bytes(&snapshot.data).map_err(|malformed| newer_release(malformed.0))?;
-        Ok(State {
+        let state_machine =
+            StateMachine::from_bytes(&snapshot.data).map_err(|malformed| unsupported_format(malformed.0))?;
+        Ok(SnapshotState {
             member: self.shared.member,
             index: meta.index,
             term: meta.term,
             members: meta.get_conf_state().clone(),
-            catalogue,
+            state_machine,
         })
     }
 
     /// Replaces the state machine with a snapshot from the leader.
-    fn take_over(&mut self, state: State) {
-        let old = std::mem::replace(&mut self.catalogue, state.catalogue);
+    fn install_snapshot(&mut self, state: SnapshotState) {
+        let old = std::mem::replace(&mut self.state_machine, state.state_machine);
         (self.members, self.applied) = (state.members, state.index);
-        self.publish(old.data.shards_gone_in(&self.catalogue.data));
-        self.proposals.look_up(&self.catalogue);
+        self.publish(old.data.shards_dropped_in(&self.state_machine.data));
+        self.proposals.resolve_from_snapshot(&self.state_machine);
     }
 
     fn publish(&self, dropped_shards: Vec<(ShardGroupId, ShardId)>) {
-        let data = Arc::clone(&self.catalogue.data);
+        let data = Arc::clone(&self.state_machine.data);
         *self.shared.data.borrow_mut() = Arc::clone(&data);
-        let _ = self.tell.send(Applied { data, dropped_shards });
+        let _ = self.updates.send(MetaUpdate { data, dropped_shards });
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
-        let (mut dropped_shards, mut decisions) = (Vec::new(), Vec::new());
-        let before = self.catalogue.data.index;
+        let (mut dropped_shards, mut results) = (Vec::new(), Vec::new());
+        let before = self.state_machine.data.index;
         for entry in entries {
             if entry.get_entry_type() != EntryType::EntryNormal {
-                self.apply_change(&entry)?;
+                self.apply_conf_change(&entry)?;
             } else if !entry.data.is_empty() {
                 let proposal: Proposal =
-                    binary::whole(&entry.data).map_err(|malformed| newer_release(malformed.0))?;
-                if let Some(outcome) = self.catalogue.decide(entry.index, &proposal) {
+                    binary::decode_exact(&entry.data).map_err(|malformed| unsupported_format(malformed.0))?;
+                if let Some(outcome) = self.state_machine.apply_proposal(entry.index, &proposal) {
                     if let Ok(outcome) = &outcome {
                         dropped_shards.extend_from_slice(&outcome.dropped_shards);
                     }
-                    decisions.push((proposal.id, Decision { outcome, index: self.catalogue.data.index }));
+                    results.push((
+                        proposal.id,
+                        ProposalResult { outcome, index: self.state_machine.data.index },
+                    ));
                 }
             }
             self.applied = entry.index;
         }
-        if self.catalogue.data.index > before {
+        if self.state_machine.data.index > before {
             self.publish(dropped_shards);
         }
-        decisions.into_iter().for_each(|(id, decision)| self.proposals.decided(id, decision));
+        results.into_iter().for_each(|(id, result)| self.proposals.complete(id, result));
         Ok(())
     }
 
-    fn apply_change(&mut self, entry: &Entry) -> Result<()> {
-        let changes = changes_of(&entry.context).map_err(|malformed| newer_release(malformed.0))?;
+    fn apply_conf_change(&mut self, entry: &Entry) -> Result<()> {
+        let changes = decode_changes(&entry.context).map_err(|malformed| unsupported_format(malformed.0))?;
         // Every member rejects an invalid change in the same way, so it can be ignored.
-        if let Ok(members) = self.raw.apply_conf_change(&as_conf_change(&changes)) {
+        if let Ok(members) = self.raw.apply_conf_change(&to_conf_change(&changes)) {
             self.members = members;
-            self.catalogue.note(&changes, &self.members);
+            self.state_machine.update_members(&changes, &self.members);
         }
         Ok(())
     }
 
     /// Builds a snapshot if a member needs one, and compacts the journal if it has grown too long.
-    async fn tend_log(&mut self) {
-        if self.raw.store().is_snapshot_wanted.take() {
+    async fn maintain_log(&mut self) {
+        if self.raw.store().is_snapshot_requested.take() {
             let state = self.state();
             let mut snapshot = Snapshot::default();
             let meta = snapshot.mut_metadata();
             (meta.index, meta.term) = (state.index, state.term);
             *meta.mut_conf_state() = state.members;
-            snapshot.data = state.catalogue.bytes().into();
+            snapshot.data = state.state_machine.to_bytes().into();
             self.raw.mut_store().snapshot = Some(snapshot);
         }
-        if !self.store.wants_state() {
+        if !self.store.should_snapshot() {
             return;
         }
         let (state, log) = (self.state(), self.raw.store());
-        let kept = if self.is_alone() { 0 } else { KEPT_ENTRIES };
-        let forgotten = log.keeping(self.applied, kept, KEPT_BYTES);
-        let Ok(term) = log.term(forgotten) else { return };
-        let rest: Vec<Entry> = log.all().iter().filter(|entry| entry.index > forgotten).cloned().collect();
+        let retained = if self.is_alone() { 0 } else { RETAINED_ENTRIES_MAX };
+        let compact_index = log.compaction_index(self.applied, retained, RETAINED_BYTES_MAX);
+        let Ok(term) = log.term(compact_index) else { return };
+        let rest: Vec<Entry> =
+            log.all().iter().filter(|entry| entry.index > compact_index).cloned().collect();
         let hard_state = log.hard_state.clone();
         // The old records are durable, so a failed snapshot only costs disk space and a longer replay.
-        if self.store.replace(&state, (forgotten, term), &hard_state, &rest).await.is_ok() {
+        if self.store.replace(&state, (compact_index, term), &hard_state, &rest).await.is_ok() {
             let log = self.raw.mut_store();
-            log.forget(forgotten);
+            log.compact(compact_index);
             log.snapshot = None;
         }
     }
 
     /// Transfers leadership to the most up-to-date voter. Returns `false` if there is no other voter.
-    pub(super) fn give_way(&mut self) -> bool {
-        let this = self.shared.member;
-        let others = self.members.voters.iter().filter(|member| **member != this);
+    pub(super) fn transfer_leadership(&mut self) -> bool {
+        let local = self.shared.member;
+        let others = self.members.voters.iter().filter(|member| **member != local);
         let matched =
             |member: &&u64| self.raw.raft.prs().get(**member).map_or(0, |progress| progress.matched);
         let Some(next) = others.max_by_key(matched).copied() else { return false };
@@ -614,41 +621,41 @@ impl<D: Disk> Driver<D> {
 
     fn may_stop(&mut self) -> bool {
         let Some(since_ns) = self.stop.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
-        let is_late = self.now_ns() >= since_ns + nanos(GIVE_WAY_MAX);
-        is_late || self.is_refused() || !self.is_leader() || !self.give_way()
+        let has_timed_out = self.now_ns() >= since_ns + nanos(TRANSFER_TIMEOUT);
+        has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership()
     }
 
     /// Handles a failed iteration. A full disk or a lack of file descriptors may be temporary, so Raft
     /// restarts from the persisted state and discards the rest. Any other error is fatal.
-    fn fail(&mut self, error: Error) {
+    fn handle_error(&mut self, error: Error) {
         if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
-            return self.refuse(error);
+            return self.halt(error);
         }
         let mut log = std::mem::take(self.raw.mut_store());
         log.members = self.members.clone();
         match raw_node(self.shared.member, self.applied, log) {
             Ok(raw) => self.raw = raw,
-            Err(error) => return self.refuse(error),
+            Err(error) => return self.halt(error),
         }
-        self.draw_patience();
+        self.randomize_election_timeout();
         if is_only_voter(&self.members, self.shared.member) {
-            self.proposals.refuse_all(&error);
+            self.proposals.fail_all(&error);
         }
     }
 
     /// Stops taking part in Raft until the next restart. The current metadata remains readable.
-    fn refuse(&mut self, error: Error) {
+    fn halt(&mut self, error: Error) {
         tracing::error!(%error, "meta store failed; this node cannot change metadata until it restarts");
-        self.proposals.refuse_all(&error);
-        self.shared.refusal.borrow_mut().get_or_insert(error);
+        self.proposals.fail_all(&error);
+        self.shared.fatal_error.borrow_mut().get_or_insert(error);
     }
 
-    fn show(&self) {
+    fn publish_status(&self) {
         let leader = match self.leader_node() {
             // A new leader may not know all committed entries until it applies one from its own term.
-            _ if self.is_leader() && self.raw.raft.apply_to_current_term() => Leader::This,
+            _ if self.is_leader() && self.raw.raft.apply_to_current_term() => Leader::Local,
             _ if self.is_leader() => Leader::Unknown,
-            Some(node) => Leader::Other(node),
+            Some(node) => Leader::Remote(node),
             None => Leader::Unknown,
         };
         self.shared.leader.set(leader);

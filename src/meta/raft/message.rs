@@ -4,7 +4,7 @@
 //! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use tidemark_engine::model::binary::{self, Coded, Malformed, take_byte};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 
 /// Maximum size of a Raft group, and of each list in a configuration.
 const MEMBERS_MAX: usize = 64;
@@ -26,7 +26,7 @@ const KINDS: [MessageType; 10] = [
 const IS_REJECTED: u8 = 1;
 const HAS_SNAPSHOT: u8 = 2;
 
-pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.push(match entry.get_entry_type() {
         EntryType::EntryNormal => 0,
         EntryType::EntryConfChange => 1,
@@ -37,7 +37,7 @@ pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     entry.context.to_vec().put(out);
 }
 
-pub fn take_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
+pub fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
     let mut entry = Entry::default();
     entry.set_entry_type(match take_byte(bytes)? {
         0 => EntryType::EntryNormal,
@@ -45,41 +45,42 @@ pub fn take_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
         2 => EntryType::EntryConfChangeV2,
         _ => return Err(Malformed("invalid entry type")),
     });
-    (entry.index, entry.term) = Coded::take(bytes)?;
+    (entry.index, entry.term) = BinaryCodec::take(bytes)?;
     entry.data = Vec::<u8>::take(bytes)?.into();
     entry.context = Vec::<u8>::take(bytes)?.into();
     Ok(entry)
 }
 
-pub fn put_entries(out: &mut Vec<u8>, entries: &[Entry]) {
+pub fn encode_entries(out: &mut Vec<u8>, entries: &[Entry]) {
     (entries.len() as u64).put(out);
-    entries.iter().for_each(|entry| put_entry(out, entry));
+    entries.iter().for_each(|entry| encode_entry(out, entry));
 }
 
 /// Decodes a list of entries and checks that they are consecutive.
-pub fn take_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
+pub fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
     let count = u64::take(bytes)?;
     if count > bytes.len() as u64 {
         return Err(Malformed("invalid entry count"));
     }
-    let entries: Vec<Entry> = (0..count).map(|_| take_entry(bytes)).collect::<Result<_, _>>()?;
-    let follow =
+    let entries: Vec<Entry> = (0..count).map(|_| decode_entry(bytes)).collect::<Result<_, _>>()?;
+    let is_consecutive =
         |pair: &[Entry]| pair[0].index.checked_add(1) == Some(pair[1].index) && pair[0].term <= pair[1].term;
-    if entries.windows(2).all(follow) { Ok(entries) } else { Err(Malformed("entries out of order")) }
+    if entries.windows(2).all(is_consecutive) { Ok(entries) } else { Err(Malformed("entries out of order")) }
 }
 
-pub fn put_hard_state(out: &mut Vec<u8>, state: &HardState) {
+pub fn encode_hard_state(out: &mut Vec<u8>, state: &HardState) {
     state.term.put(out);
     state.vote.put(out);
     state.commit.put(out);
 }
 
-pub fn take_hard_state(bytes: &mut &[u8]) -> Result<HardState, Malformed> {
-    let (term, vote, commit) = (Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?);
+pub fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, Malformed> {
+    let (term, vote, commit) =
+        (BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?);
     Ok(HardState { term, vote, commit, ..HardState::default() })
 }
 
-pub fn put_configuration(out: &mut Vec<u8>, members: &ConfState) {
+pub fn encode_configuration(out: &mut Vec<u8>, members: &ConfState) {
     for list in [&members.voters, &members.learners, &members.voters_outgoing, &members.learners_next] {
         list.to_vec().put(out);
     }
@@ -87,13 +88,13 @@ pub fn put_configuration(out: &mut Vec<u8>, members: &ConfState) {
 }
 
 /// Decodes and validates a configuration. It is empty on a node that has not joined yet.
-pub fn take_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
+pub fn decode_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
     let members = ConfState {
-        voters: take_members(bytes)?,
-        learners: take_members(bytes)?,
-        voters_outgoing: take_members(bytes)?,
-        learners_next: take_members(bytes)?,
-        auto_leave: Coded::take(bytes)?,
+        voters: decode_members(bytes)?,
+        learners: decode_members(bytes)?,
+        voters_outgoing: decode_members(bytes)?,
+        learners_next: decode_members(bytes)?,
+        auto_leave: BinaryCodec::take(bytes)?,
         ..ConfState::default()
     };
     let (voters, outgoing) = (&members.voters, &members.voters_outgoing);
@@ -107,26 +108,26 @@ pub fn take_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
     Ok(members)
 }
 
-fn take_members(bytes: &mut &[u8]) -> Result<Vec<u64>, Malformed> {
+fn decode_members(bytes: &mut &[u8]) -> Result<Vec<u64>, Malformed> {
     let members = Vec::<u64>::take(bytes)?;
-    let is_sound = |(at, id): (usize, &u64)| *id != 0 && !members[..at].contains(id);
-    match members.len() <= MEMBERS_MAX && members.iter().enumerate().all(is_sound) {
+    let is_valid = |(at, id): (usize, &u64)| *id != 0 && !members[..at].contains(id);
+    match members.len() <= MEMBERS_MAX && members.iter().enumerate().all(is_valid) {
         true => Ok(members),
         false => Err(Malformed("invalid member list")),
     }
 }
 
-fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
+fn encode_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
     let meta = snapshot.get_metadata();
     (meta.index, meta.term).put(out);
-    put_configuration(out, meta.get_conf_state());
+    encode_configuration(out, meta.get_conf_state());
     snapshot.data.to_vec().put(out);
 }
 
-fn take_snapshot(bytes: &mut &[u8]) -> Result<Snapshot, Malformed> {
+fn decode_snapshot(bytes: &mut &[u8]) -> Result<Snapshot, Malformed> {
     let mut snapshot = Snapshot::default();
-    let (index, term) = Coded::take(bytes)?;
-    let members = take_configuration(bytes)?;
+    let (index, term) = BinaryCodec::take(bytes)?;
+    let members = decode_configuration(bytes)?;
     if index == 0 || members.voters.is_empty() {
         return Err(Malformed("empty snapshot"));
     }
@@ -138,7 +139,7 @@ fn take_snapshot(bytes: &mut &[u8]) -> Result<Snapshot, Malformed> {
 }
 
 /// Encodes a message. Returns `None` for message types that are local to a member.
-pub fn message_bytes(message: &Message) -> Option<Vec<u8>> {
+pub fn encode_message(message: &Message) -> Option<Vec<u8>> {
     let kind = KINDS.iter().position(|kind| *kind == message.get_msg_type())?;
     let has_snapshot = !message.get_snapshot().is_empty();
     let mut out = Vec::with_capacity(64);
@@ -159,15 +160,15 @@ pub fn message_bytes(message: &Message) -> Option<Vec<u8>> {
         number.put(&mut out);
     }
     message.context.to_vec().put(&mut out);
-    put_entries(&mut out, &message.entries);
+    encode_entries(&mut out, &message.entries);
     if has_snapshot {
-        put_snapshot(&mut out, message.get_snapshot());
+        encode_snapshot(&mut out, message.get_snapshot());
     }
     Some(out)
 }
 
 /// Decodes and validates a message addressed to the member `recipient`.
-pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
+pub fn decode_message(bytes: &[u8], recipient: u64) -> Result<Message, Malformed> {
     let bytes = &mut &*bytes;
     let mut message = Message::default();
     let kind = *KINDS.get(usize::from(take_byte(bytes)?)).ok_or(Malformed("invalid message type"))?;
@@ -185,10 +186,10 @@ pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
         &mut message.request_snapshot,
         &mut message.reject_hint,
     ] {
-        *number = Coded::take(bytes)?;
+        *number = BinaryCodec::take(bytes)?;
     }
     message.context = Vec::<u8>::take(bytes)?.into();
-    let entries = take_entries(bytes)?;
+    let entries = decode_entries(bytes)?;
     let is_next = |entry: &Entry| message.index.checked_add(1) == Some(entry.index);
     if entries.first().is_some_and(|first| !is_next(first))
         || entries.last().is_some_and(|last| last.term > message.term)
@@ -201,12 +202,12 @@ pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
         return Err(Malformed("snapshot flag does not match the message type"));
     }
     if kind == MessageType::MsgSnapshot {
-        *message.mut_snapshot() = take_snapshot(bytes)?;
+        *message.mut_snapshot() = decode_snapshot(bytes)?;
     }
     // The library would treat a message with term 0 as local.
     if !bytes.is_empty()
-        || message.to != this
-        || message.from == this
+        || message.to != recipient
+        || message.from == recipient
         || message.from == 0
         || message.term == 0
     {
@@ -217,7 +218,7 @@ pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
 
 /// Combines encoded messages into one RPC body.
 pub fn bundle(messages: &Vec<Vec<u8>>) -> Vec<u8> {
-    binary::bytes_of(messages)
+    binary::encode(messages)
 }
 
 #[cfg(test)]
@@ -253,42 +254,42 @@ mod tests {
     }
 
     #[test]
-    fn messages_read_back_and_truncated_ones_are_refused() {
+    fn messages_round_trip_and_truncated_ones_are_rejected() {
         for message in [append(), snapshot()] {
-            let bytes = message_bytes(&message).expect("not a local message type");
-            assert_eq!(take_message(&bytes, 2), Ok(message));
+            let bytes = encode_message(&message).expect("not a local message type");
+            assert_eq!(decode_message(&bytes, 2), Ok(message));
             for length in 0..bytes.len() {
-                assert!(take_message(&bytes[..length], 2).is_err());
+                assert!(decode_message(&bytes[..length], 2).is_err());
             }
         }
     }
 
     #[test]
-    fn what_the_library_would_panic_on_is_refused() {
-        let refused = |change: fn(&mut Message)| {
+    fn messages_that_would_panic_the_library_are_rejected() {
+        let is_rejected = |change: fn(&mut Message)| {
             let mut message = append();
             change(&mut message);
-            take_message(&message_bytes(&message).expect("not a local message type"), 2).is_err()
+            decode_message(&encode_message(&message).expect("not a local message type"), 2).is_err()
         };
-        assert!(!refused(|_| ()));
-        assert!(refused(|message| message.to = 3));
-        assert!(refused(|message| message.from = 2));
-        assert!(refused(|message| message.term = 0));
-        assert!(refused(|message| message.term = 4), "an entry of a later term");
-        assert!(refused(|message| message.index = 6), "a gap before the entries");
-        assert!(refused(|message| message.entries[1].index = 10), "a gap between the entries");
+        assert!(!is_rejected(|_| ()));
+        assert!(is_rejected(|message| message.to = 3));
+        assert!(is_rejected(|message| message.from = 2));
+        assert!(is_rejected(|message| message.term = 0));
+        assert!(is_rejected(|message| message.term = 4), "an entry of a later term");
+        assert!(is_rejected(|message| message.index = 6), "a gap before the entries");
+        assert!(is_rejected(|message| message.entries[1].index = 10), "a gap between the entries");
         let mut snapshot = snapshot();
         snapshot.mut_snapshot().mut_metadata().mut_conf_state().learners = vec![1];
-        assert!(take_message(&message_bytes(&snapshot).expect("not a local type"), 2).is_err());
-        let mut own = append();
-        own.set_msg_type(MessageType::MsgHup);
-        assert_eq!(message_bytes(&own), None);
+        assert!(decode_message(&encode_message(&snapshot).expect("not a local type"), 2).is_err());
+        let mut local = append();
+        local.set_msg_type(MessageType::MsgHup);
+        assert_eq!(encode_message(&local), None);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = take_message(&bytes, 2);
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode_message(&bytes, 2);
         }
     }
 }

@@ -23,63 +23,63 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::store::{Beginning, Store};
-use super::{Command, Data, MetaError, Outcome};
+use super::store::{StartMode, Store};
+use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
 
 /// Delay between attempts to get the read index from the leader.
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Sends Raft RPCs to other nodes.
-pub trait Link: 'static {
+pub trait RaftTransport: 'static {
     /// Sends a request to [`MetaStore::handle_rpc`] on `node`. Returns `None` if no response arrives, in
     /// which case the request may still have been delivered.
-    fn ask(&self, node: NodeId, asked: Asked, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
+    fn call(&self, node: NodeId, rpc: RaftRpc, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
 
     /// Implements [`MetaStore::wait_applied`]. The default returns immediately, for stores that have no cores
     /// to notify.
-    fn spread(&self, _members: Vec<NodeId>, _index: u64, _known: u64) -> LocalFuture<()> {
+    fn wait_applied(&self, _members: Vec<NodeId>, _index: u64, _known: u64) -> LocalFuture<()> {
         Box::pin(std::future::ready(()))
     }
 }
 
 /// The RPC methods between Raft members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum RaftRpc {
     /// Delivers Raft messages. The empty response confirms delivery.
     Messages,
     /// Forwards a proposal to the leader. The empty response confirms delivery.
     Propose,
     /// Requests the leader's read index. The response is empty if the node cannot provide one.
-    Index,
+    ReadIndex,
 }
 
 /// A transport that reaches no other node.
-pub struct NoLink;
+pub struct NoTransport;
 
-impl Link for NoLink {
-    fn ask(&self, _: NodeId, _: Asked, _: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
+impl RaftTransport for NoTransport {
+    fn call(&self, _: NodeId, _: RaftRpc, _: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
         Box::pin(std::future::ready(None))
     }
 }
 
 /// A metadata update to distribute to the cores.
-pub struct Applied {
-    pub data: Arc<Data>,
+pub struct MetaUpdate {
+    pub data: Arc<ClusterMeta>,
     /// Shards that this update dropped.
     pub dropped_shards: Vec<(ShardGroupId, ShardId)>,
 }
 
 /// The result of a proposed command.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decision {
+pub struct ProposalResult {
     pub outcome: std::result::Result<Outcome, MetaError>,
     /// Index of the state after the command. A reader at this index sees the command's effect, or the cause
     /// of its error.
     pub index: u64,
 }
 
-impl Decision {
+impl ProposalResult {
     /// Builds the result for a command that is not known to have been committed.
     fn unavailable(reason: impl ToString) -> Self {
         Self { outcome: Err(MetaError::Unavailable(reason.to_string())), index: 0 }
@@ -90,8 +90,8 @@ impl Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leader {
     Unknown,
-    This,
-    Other(NodeId),
+    Local,
+    Remote(NodeId),
 }
 
 /// A handle to this node's meta store. It lives on core 0 and is cheap to clone. The driver stops when the
@@ -100,12 +100,12 @@ pub enum Leader {
 pub struct MetaStore {
     shared: Rc<Shared>,
     inbox: flume::Sender<Input>,
-    applied: flume::Receiver<Applied>,
+    updates: flume::Receiver<MetaUpdate>,
 }
 
 /// State that the driver shares with the handles.
 struct Shared {
-    data: RefCell<Arc<Data>>,
+    data: RefCell<Arc<ClusterMeta>>,
     leader: Cell<Leader>,
     /// Whether this is the only node in the cluster.
     is_alone: Cell<bool>,
@@ -113,9 +113,9 @@ struct Shared {
     voters: Cell<usize>,
     /// Set while committed entries wait to be applied here. Other nodes may have applied them already.
     is_applying: Cell<bool>,
-    refusal: RefCell<Option<Error>>,
+    fatal_error: RefCell<Option<Error>>,
     member: u64,
-    link: Rc<dyn Link>,
+    transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
 }
 
@@ -123,41 +123,41 @@ impl MetaStore {
     /// Replays the journal in `dir` and starts the driver.
     pub async fn open<D: Disk>(
         disk: D,
-        folder: &str,
-        beginning: Beginning,
-        link: Rc<dyn Link>,
+        dir: &str,
+        mode: StartMode,
+        transport: Rc<dyn RaftTransport>,
         runtime: &Runtime,
     ) -> Result<(Self, ReplayReport)> {
         let member = runtime.random() | 1;
-        let (store, state, log, report) = Store::open(disk, folder, member, beginning).await?;
+        let (store, state, log, report) = Store::open(disk, dir, member, mode).await?;
         let shared = Rc::new(Shared {
-            data: RefCell::new(Arc::clone(&state.catalogue.data)),
+            data: RefCell::new(Arc::clone(&state.state_machine.data)),
             leader: Cell::new(Leader::Unknown),
             is_alone: Cell::new(false),
             voters: Cell::new(0),
             is_applying: Cell::new(false),
-            refusal: RefCell::default(),
+            fatal_error: RefCell::default(),
             member: state.member,
-            link,
+            transport,
             runtime: runtime.clone(),
         });
-        let (inbox, heard) = flume::unbounded();
-        let (tell, applied) = flume::unbounded();
-        let driver = Driver::new(store, state, log, Rc::clone(&shared), heard, tell)?;
+        let (inbox, inputs) = flume::unbounded();
+        let (updates, applied) = flume::unbounded();
+        let driver = Driver::new(store, state, log, Rc::clone(&shared), inputs, updates)?;
         // Discard the updates from replay, because callers start from the current state.
         drop(applied.drain());
         runtime.spawn(Priority::Control, driver.run());
-        Ok((Self { shared, inbox, applied }, report))
+        Ok((Self { shared, inbox, updates: applied }, report))
     }
 
     /// Returns the current metadata.
-    pub fn current(&self) -> Arc<Data> {
+    pub fn current(&self) -> Arc<ClusterMeta> {
         self.shared.data.borrow().clone()
     }
 
     /// Returns a receiver of all later metadata updates, in order.
-    pub fn applied(&self) -> flume::Receiver<Applied> {
-        self.applied.clone()
+    pub fn updates(&self) -> flume::Receiver<MetaUpdate> {
+        self.updates.clone()
     }
 
     /// Returns this node's Raft member id. The id is never reused if the meta directory is lost.
@@ -171,11 +171,11 @@ impl MetaStore {
 
     /// Returns the leader's node id. A single node counts as the leader, although it only campaigns when it
     /// has a proposal.
-    pub fn leading_node(&self, this: NodeId) -> Option<NodeId> {
+    pub fn leader_node(&self, local: NodeId) -> Option<NodeId> {
         match self.leader() {
-            _ if self.is_alone() => Some(this),
-            Leader::This => Some(this),
-            Leader::Other(node) => Some(node),
+            _ if self.is_alone() => Some(local),
+            Leader::Local => Some(local),
+            Leader::Remote(node) => Some(node),
             Leader::Unknown => None,
         }
     }
@@ -192,75 +192,75 @@ impl MetaStore {
     }
 
     /// Proposes a command through the current leader and waits until this node has applied it.
-    pub async fn propose(&self, command: Command) -> Decision {
-        let (answer, answered) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Propose { command, answer });
+    pub async fn propose(&self, command: Command) -> ProposalResult {
+        let (reply, result) = flume::bounded(1);
+        let _ = self.inbox.send(Input::Propose { command, reply });
         // The driver always replies unless it has stopped.
-        answered.recv_async().await.unwrap_or_else(|_| Decision::unavailable("closed"))
+        result.recv_async().await.unwrap_or_else(|_| ProposalResult::unavailable("closed"))
     }
 
     /// Waits briefly until the other nodes have applied `index`. They are known to have applied `known`
     /// already.
-    pub async fn spread(&self, index: u64, known: u64) {
+    pub async fn wait_applied(&self, index: u64, known: u64) {
         let members = self.current().nodes.iter().map(|node| node.id).collect();
-        self.shared.link.spread(members, index, known).await;
+        self.shared.transport.wait_applied(members, index, known).await;
     }
 
     /// Returns the index of the leader's current state, or `None` if no leader responds within `timeout`.
-    pub async fn present_index(&self, time: Duration) -> Option<u64> {
+    pub async fn read_index(&self, timeout: Duration) -> Option<u64> {
         let shared = &self.shared;
         if self.is_alone() {
             return Some(self.current().index);
         }
-        let asked = async {
+        let request = async {
             loop {
                 match self.leader() {
-                    Leader::This => {
-                        if let Some(index) = self.decided_index() {
+                    Leader::Local => {
+                        if let Some(index) = self.local_read_index() {
                             return index;
                         }
                     }
-                    Leader::Other(node) => {
-                        let answer = shared.link.ask(node, Asked::Index, Vec::new()).await;
-                        if let Some(Ok(index)) = answer.map(|bytes| binary::whole(&bytes)) {
+                    Leader::Remote(node) => {
+                        let response = shared.transport.call(node, RaftRpc::ReadIndex, Vec::new()).await;
+                        if let Some(Ok(index)) = response.map(|bytes| binary::decode_exact(&bytes)) {
                             return index;
                         }
                     }
                     Leader::Unknown => {}
                 }
-                shared.runtime.sleep(ASK_AGAIN).await;
+                shared.runtime.sleep(RETRY_INTERVAL).await;
             }
         };
-        shared.runtime.timeout(time, asked).await
+        shared.runtime.timeout(timeout, request).await
     }
 
     /// Returns an index that covers every acknowledged command. Returns `None` if this node is not the leader
     /// or is still applying entries, in which case the caller retries.
-    fn decided_index(&self) -> Option<u64> {
-        let has_all = self.leader() == Leader::This && !self.shared.is_applying.get();
-        has_all.then(|| self.current().index)
+    fn local_read_index(&self) -> Option<u64> {
+        let is_current = self.leader() == Leader::Local && !self.shared.is_applying.get();
+        is_current.then(|| self.current().index)
     }
 
     /// Handles an RPC from another member and returns the response body.
-    pub fn answer(&self, from: NodeId, asked: Asked, body: Vec<u8>) -> Vec<u8> {
-        match asked {
-            Asked::Messages => {
-                if let Ok(messages) = binary::whole(&body) {
+    pub fn handle_rpc(&self, from: NodeId, rpc: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+        match rpc {
+            RaftRpc::Messages => {
+                if let Ok(messages) = binary::decode_exact(&body) {
                     let _ = self.inbox.send(Input::Messages { from, messages });
                 }
                 Vec::new()
             }
-            Asked::Propose => {
+            RaftRpc::Propose => {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
             }
-            Asked::Index => self.decided_index().map_or(Vec::new(), |index| binary::bytes_of(&index)),
+            RaftRpc::ReadIndex => self.local_read_index().map_or(Vec::new(), |index| binary::encode(&index)),
         }
     }
 
     /// Returns the error that stopped this node from taking part in Raft, if any.
-    pub fn refusal(&self) -> Option<Error> {
-        self.shared.refusal.borrow().clone()
+    pub fn fatal_error(&self) -> Option<Error> {
+        self.shared.fatal_error.borrow().clone()
     }
 
     /// Transfers leadership if this node is the leader, then stops the driver.

@@ -4,119 +4,119 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{self, Coded};
+use tidemark_engine::model::binary::{self, BinaryCodec};
 
-use super::Decision;
-use super::state_machine::{Catalogue, ProposalId};
+use super::ProposalResult;
+use super::state_machine::{ProposalId, StateMachine};
 use crate::{Command, Outcome};
 
 /// How long a proposal waits to be committed. Matches the timeout of InfluxDB clusters.
-const PROPOSE_MAX: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A forwarded proposal is resent if it has no result after this long.
-const PROPOSE_AGAIN: Duration = Duration::from_millis(500);
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The pending proposals of a [`super::driver::Driver`].
 pub struct Proposals {
     /// Random id of this incarnation of the node.
-    asker: u64,
-    last_number: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    proposer: u64,
+    last_sequence: u64,
+    pending: BTreeMap<u64, PendingProposal>,
 }
 
-struct Waiting {
+struct PendingProposal {
     command: Command,
-    answer: flume::Sender<Decision>,
+    reply: flume::Sender<ProposalResult>,
     since_ns: u64,
     /// Term and time of the last send.
-    sent: Option<(u64, u64)>,
+    last_sent: Option<(u64, u64)>,
 }
 
 impl Proposals {
-    pub fn new(asker: u64) -> Self {
-        Self { asker, last_number: 0, waiting: BTreeMap::new() }
+    pub fn new(proposer: u64) -> Self {
+        Self { proposer, last_sequence: 0, pending: BTreeMap::new() }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.pending.is_empty()
     }
 
-    pub fn add(&mut self, command: Command, answer: flume::Sender<Decision>, now_ns: u64) {
-        self.insert(Waiting { command, answer, since_ns: now_ns, sent: None });
+    pub fn add(&mut self, command: Command, reply: flume::Sender<ProposalResult>, now_ns: u64) {
+        self.insert(PendingProposal { command, reply, since_ns: now_ns, last_sent: None });
     }
 
-    fn insert(&mut self, waiting: Waiting) {
-        self.last_number += 1;
-        self.waiting.insert(self.last_number, waiting);
+    fn insert(&mut self, pending: PendingProposal) {
+        self.last_sequence += 1;
+        self.pending.insert(self.last_sequence, pending);
     }
 
     /// Passes each proposal that is not in flight to `send`, until it returns `false`. On the leader, an
     /// accepted proposal stays in flight for the rest of the term.
     pub fn send(&mut self, term: u64, is_leader: bool, now_ns: u64, mut send: impl FnMut(Vec<u8>) -> bool) {
-        for (&number, waiting) in &mut self.waiting {
-            let is_under_way = waiting.sent.is_some_and(|(sent_term, sent_ns)| {
-                sent_term == term && (is_leader || now_ns < sent_ns + PROPOSE_AGAIN.as_nanos() as u64)
+        for (&sequence, pending) in &mut self.pending {
+            let is_in_flight = pending.last_sent.is_some_and(|(sent_term, sent_ns)| {
+                sent_term == term && (is_leader || now_ns < sent_ns + RESEND_INTERVAL.as_nanos() as u64)
             });
-            if is_under_way {
+            if is_in_flight {
                 continue;
             }
-            let mut bytes = binary::bytes_of(&ProposalId { asker: self.asker, number });
-            waiting.command.put(&mut bytes);
+            let mut bytes = binary::encode(&ProposalId { proposer: self.proposer, sequence });
+            pending.command.put(&mut bytes);
             if !send(bytes) {
                 return;
             }
-            waiting.sent = Some((term, now_ns));
+            pending.last_sent = Some((term, now_ns));
         }
     }
 
     /// Replies to the caller if this node made the proposal.
-    pub fn decided(&mut self, id: ProposalId, decision: Decision) {
-        if id.asker == self.asker
-            && let Some(waiting) = self.waiting.remove(&id.number)
+    pub fn complete(&mut self, id: ProposalId, result: ProposalResult) {
+        if id.proposer == self.proposer
+            && let Some(pending) = self.pending.remove(&id.sequence)
         {
             // The caller may have stopped waiting.
-            let _ = waiting.answer.send(decision);
+            let _ = pending.reply.send(result);
         }
     }
 
     /// Completes the proposals that an installed snapshot covers. The snapshot records only their ids and
     /// whether they succeeded.
-    pub fn look_up(&mut self, catalogue: &Catalogue) {
-        for (number, mut waiting) in std::mem::take(&mut self.waiting) {
-            let decided = catalogue.decided(ProposalId { asker: self.asker, number });
-            match decided.map(|decided| decided.outcome) {
+    pub fn resolve_from_snapshot(&mut self, state_machine: &StateMachine) {
+        for (sequence, mut pending) in std::mem::take(&mut self.pending) {
+            let committed = state_machine.find_committed(ProposalId { proposer: self.proposer, sequence });
+            match committed.map(|committed| committed.outcome) {
                 None => {
-                    self.waiting.insert(number, waiting);
+                    self.pending.insert(sequence, pending);
                 }
                 Some(Some(id)) => {
                     let outcome = Ok(Outcome { id, ..Outcome::default() });
-                    let _ = waiting.answer.send(Decision { outcome, index: catalogue.data.index });
+                    let _ = pending.reply.send(ProposalResult { outcome, index: state_machine.data.index });
                 }
                 // The command was rejected, but the error is unknown. Propose it again under a new id to get
                 // one.
                 Some(None) => {
-                    waiting.sent = None;
-                    self.insert(waiting);
+                    pending.last_sent = None;
+                    self.insert(pending);
                 }
             }
         }
     }
 
     /// Fails the proposals that have timed out.
-    pub fn give_up_old(&mut self, now_ns: u64) {
-        let oldest_ns = now_ns.saturating_sub(PROPOSE_MAX.as_nanos() as u64);
-        self.waiting.retain(|_, waiting| {
-            if waiting.since_ns < oldest_ns {
+    pub fn expire(&mut self, now_ns: u64) {
+        let oldest_ns = now_ns.saturating_sub(PROPOSAL_TIMEOUT.as_nanos() as u64);
+        self.pending.retain(|_, pending| {
+            if pending.since_ns < oldest_ns {
                 let reason = "timed out waiting for the Raft leader; the command may still be applied";
-                let _ = waiting.answer.send(Decision::unavailable(reason));
+                let _ = pending.reply.send(ProposalResult::unavailable(reason));
             }
-            waiting.since_ns >= oldest_ns
+            pending.since_ns >= oldest_ns
         });
     }
 
-    pub fn refuse_all(&mut self, error: &Error) {
-        for waiting in std::mem::take(&mut self.waiting).into_values() {
-            let _ = waiting.answer.send(Decision::unavailable(error));
+    pub fn fail_all(&mut self, error: &Error) {
+        for pending in std::mem::take(&mut self.pending).into_values() {
+            let _ = pending.reply.send(ProposalResult::unavailable(error));
         }
     }
 }

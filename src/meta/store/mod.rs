@@ -10,24 +10,25 @@ use ::raft::eraftpb::{ConfState, Entry, HardState};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{Coded, Malformed};
-use tidemark_engine::{Error, coded_struct};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::{Error, binary_struct};
 
 use super::apply::apply;
 use super::codec;
-use super::data::Data;
+use super::data::ClusterMeta;
 use super::raft::log::Log;
 use super::raft::message::{
-    put_configuration, put_entries, put_hard_state, take_configuration, take_entries, take_hard_state,
+    decode_configuration, decode_entries, decode_hard_state, encode_configuration, encode_entries,
+    encode_hard_state,
 };
-use super::raft::state_machine::Catalogue;
+use super::raft::state_machine::StateMachine;
 
 /// Record kinds from releases without clustering.
 const KIND_COMMAND: u8 = 1;
 const KIND_DATA: u8 = 2;
 
 const KIND_ENTRIES: u8 = 3;
-const KIND_STATE: u8 = 4;
+const KIND_SNAPSHOT: u8 = 4;
 
 /// Number of entries between snapshots. Replaying this many takes a few milliseconds.
 pub const ENTRIES_MAX: u64 = 1024;
@@ -45,23 +46,23 @@ const ONLY_NODE: NodeId = NodeId(1);
 pub struct Store<D: Disk> {
     journal: Journal<D>,
     /// Set while the journal has no snapshot. The next write must include one.
-    pub needs_state: bool,
+    pub needs_snapshot: bool,
     entries: u64,
-    state_bytes: u64,
+    snapshot_bytes: u64,
 }
 
 /// A snapshot of the state machine and the configuration at a log index.
-pub struct State {
+pub struct SnapshotState {
     /// This node's Raft member id, generated once per journal.
     pub member: u64,
     pub index: u64,
     pub term: u64,
     pub members: ConfState,
-    pub catalogue: Catalogue,
+    pub state_machine: StateMachine,
 }
 
 /// The header of a snapshot record.
-struct Head {
+struct SnapshotHeader {
     member: u64,
     index: u64,
     term: u64,
@@ -70,17 +71,17 @@ struct Head {
     log_term: u64,
 }
 
-coded_struct!(Head { member, index, term, log_index, log_term });
+binary_struct!(SnapshotHeader { member, index, term, log_index, log_term });
 
 /// How to initialize a meta store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beginning {
+pub enum StartMode {
     /// If the journal is empty, bootstraps a single-node group.
-    Alone,
+    Bootstrap,
     /// If the journal is empty, starts without a configuration and waits for a snapshot from the leader.
-    Joining,
+    Join,
     /// Behaves like `Join`, but also discards the contents of an existing journal.
-    Anew,
+    Rejoin,
 }
 
 impl<D: Disk> Store<D> {
@@ -89,38 +90,38 @@ impl<D: Disk> Store<D> {
     /// interrupted write.
     pub async fn open(
         disk: D,
-        folder: &str,
+        dir: &str,
         member: u64,
-        beginning: Beginning,
-    ) -> Result<(Self, State, Log, ReplayReport), Error> {
-        let mut found = Found::default();
-        let (journal, report) = Journal::open(disk, folder, JournalOptions::growing(), |sequence, body| {
-            found.take(body).map_err(|Malformed(what)| Error::Corrupted {
-                file: folder.to_owned(),
+        mode: StartMode,
+    ) -> Result<(Self, SnapshotState, Log, ReplayReport), Error> {
+        let mut replayed = ReplayState::default();
+        let (journal, report) = Journal::open(disk, dir, JournalOptions::growing(), |sequence, body| {
+            replayed.apply_record(body).map_err(|Malformed(what)| Error::Corrupted {
+                file: dir.to_owned(),
                 offset: sequence,
                 what: what.to_owned(),
             })
         })
         .await?;
-        if beginning == Beginning::Anew {
-            found = Found::default();
+        if mode == StartMode::Rejoin {
+            replayed = ReplayState::default();
         }
-        if let Some(damage) = report.damages.first() {
+        if let Some(corruption) = report.corruptions.first() {
             return Err(Error::Corrupted {
-                file: damage.file.clone(),
-                offset: damage.offset,
-                what: damage.what.clone(),
+                file: corruption.file.clone(),
+                offset: corruption.offset,
+                what: corruption.reason.clone(),
             });
         }
         let store = Self {
             journal,
-            needs_state: found.state.is_none(),
-            entries: found.log.all().len() as u64,
-            state_bytes: found.state_bytes,
+            needs_snapshot: replayed.state.is_none(),
+            entries: replayed.log.all().len() as u64,
+            snapshot_bytes: replayed.snapshot_bytes,
         };
-        let (state, log) = match found.state {
-            Some(state) => (state, found.log),
-            None => begin(member, found.data, beginning),
+        let (state, log) = match replayed.state {
+            Some(state) => (state, replayed.log),
+            None => initial_state(member, replayed.data, mode),
         };
         Ok((store, state, log, report))
     }
@@ -136,32 +137,32 @@ impl<D: Disk> Store<D> {
     /// before the first of those entries.
     pub async fn replace(
         &mut self,
-        state: &State,
-        log: (u64, u64),
+        state: &SnapshotState,
+        log_base: (u64, u64),
         hard_state: &HardState,
         entries: &[Entry],
     ) -> Result<(), Error> {
-        let State { member, index, term, .. } = *state;
-        let mut record = vec![KIND_STATE];
-        Head { member, index, term, log_index: log.0, log_term: log.1 }.put(&mut record);
-        put_configuration(&mut record, &state.members);
-        record.extend_from_slice(&state.catalogue.bytes());
+        let SnapshotState { member, index, term, .. } = *state;
+        let mut record = vec![KIND_SNAPSHOT];
+        SnapshotHeader { member, index, term, log_index: log_base.0, log_term: log_base.1 }.put(&mut record);
+        encode_configuration(&mut record, &state.members);
+        record.extend_from_slice(&state.state_machine.to_bytes());
         self.journal.rewrite(&[&record, &entries_record(hard_state, entries)]).await?;
-        self.needs_state = false;
+        self.needs_snapshot = false;
         self.entries = 0;
-        self.state_bytes = record.len() as u64;
+        self.snapshot_bytes = record.len() as u64;
         Ok(())
     }
 
     /// Returns whether the journal has grown enough to be compacted into a snapshot.
-    pub fn wants_state(&self) -> bool {
-        let outgrown = self.state_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
-        self.entries >= ENTRIES_MAX || self.journal.live_bytes() > outgrown
+    pub fn should_snapshot(&self) -> bool {
+        let bytes_max = self.snapshot_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
+        self.entries >= ENTRIES_MAX || self.journal.live_bytes() > bytes_max
     }
 
     /// Returns the error that stopped the journal from accepting writes, if any.
-    pub fn refusal(&self) -> Option<Error> {
-        self.journal.refusal()
+    pub fn fatal_error(&self) -> Option<Error> {
+        self.journal.write_error()
     }
 
     pub async fn close(&self) -> Result<(), Error> {
@@ -171,23 +172,23 @@ impl<D: Disk> Store<D> {
 
 fn entries_record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
     let mut record = vec![KIND_ENTRIES];
-    put_hard_state(&mut record, hard_state);
-    put_entries(&mut record, entries);
+    encode_hard_state(&mut record, hard_state);
+    encode_entries(&mut record, entries);
     record
 }
 
 /// The state accumulated during journal replay.
 #[derive(Default)]
-struct Found {
+struct ReplayState {
     /// Metadata from records of releases without clustering.
-    data: Data,
-    state: Option<State>,
-    state_bytes: u64,
+    data: ClusterMeta,
+    state: Option<SnapshotState>,
+    snapshot_bytes: u64,
     log: Log,
 }
 
-impl Found {
-    fn take(&mut self, body: &[u8]) -> Result<(), Malformed> {
+impl ReplayState {
+    fn apply_record(&mut self, body: &[u8]) -> Result<(), Malformed> {
         let (kind, mut rest) = body.split_first().ok_or(Malformed("empty record"))?;
         match (*kind, self.state.is_some()) {
             (KIND_COMMAND, false) => {
@@ -195,17 +196,18 @@ impl Found {
                 apply(&mut self.data, &command).map_err(|_| Malformed("stored command failed to apply"))?;
             }
             (KIND_DATA, false) => self.data = codec::decode_data(rest)?,
-            (KIND_STATE, _) => {
-                let Head { member, index, term, log_index, log_term } = Coded::take(&mut rest)?;
-                let members = take_configuration(&mut rest)?;
-                let catalogue = Catalogue::from_bytes(rest)?;
+            (KIND_SNAPSHOT, _) => {
+                let SnapshotHeader { member, index, term, log_index, log_term } =
+                    BinaryCodec::take(&mut rest)?;
+                let members = decode_configuration(&mut rest)?;
+                let state_machine = StateMachine::from_bytes(rest)?;
                 self.log = Log::after(log_index, log_term, members.clone());
-                self.state = Some(State { member, index, term, members, catalogue });
-                self.state_bytes = body.len() as u64;
+                self.state = Some(SnapshotState { member, index, term, members, state_machine });
+                self.snapshot_bytes = body.len() as u64;
             }
             (KIND_ENTRIES, true) => {
-                self.log.hard_state = take_hard_state(&mut rest)?;
-                let entries = take_entries(&mut rest)?;
+                self.log.hard_state = decode_hard_state(&mut rest)?;
+                let entries = decode_entries(&mut rest)?;
                 if !rest.is_empty() || !self.log.append(&entries) {
                     return Err(Malformed("log entries are not contiguous"));
                 }
@@ -218,19 +220,19 @@ impl Found {
 
 /// Builds the initial state for a journal without a snapshot, which is either new or from a release without
 /// clustering.
-fn begin(member: u64, data: Data, beginning: Beginning) -> (State, Log) {
+fn initial_state(member: u64, data: ClusterMeta, mode: StartMode) -> (SnapshotState, Log) {
     let is_new = data.index == 0;
-    if is_new && beginning != Beginning::Alone {
-        let catalogue = Catalogue::default();
-        let state = State { member, index: 0, term: 0, members: ConfState::default(), catalogue };
+    if is_new && mode != StartMode::Bootstrap {
+        let state_machine = StateMachine::default();
+        let state = SnapshotState { member, index: 0, term: 0, members: ConfState::default(), state_machine };
         return (state, Log::default());
     }
     let members = ConfState { voters: vec![member], ..ConfState::default() };
     // The Raft library reserves index 0 for an empty log.
     let (index, term) = (data.index.max(1), 1);
-    let catalogue = Catalogue::new(data, vec![(member, ONLY_NODE)]);
+    let state_machine = StateMachine::new(data, vec![(member, ONLY_NODE)]);
     let log = Log::after(index, term, members.clone());
-    (State { member, index, term, members, catalogue }, log)
+    (SnapshotState { member, index, term, members, state_machine }, log)
 }
 
 #[cfg(all(test, feature = "sim"))]

@@ -13,7 +13,7 @@ use tidemark_influxql::time_zone::Zone;
 
 use super::Options;
 use super::json::put_go_float;
-use super::time::put_clock;
+use super::time::put_local_time;
 use crate::result::{Cell, Cells, Series};
 
 /// See [`super::Encoder`].
@@ -23,13 +23,13 @@ pub struct CsvEncoder {
     pub(super) out: Vec<u8>,
     /// Columns of the header written last in this statement.
     columns: Option<Rc<[Vec<u8>]>>,
-    any: bool,
+    has_output: bool,
 }
 
 impl CsvEncoder {
     pub fn new(options: Options) -> Self {
-        let mark = if options.is_for_spreadsheet { "\u{feff}" } else { "" };
-        Self { options, out: mark.into(), columns: None, any: false }
+        let bom = if options.is_for_spreadsheet { "\u{feff}" } else { "" };
+        Self { options, out: bom.into(), columns: None, has_output: false }
     }
 
     pub fn begin_statement(&mut self) {
@@ -38,14 +38,14 @@ impl CsvEncoder {
 
     pub fn series(&mut self, series: &Series) {
         if self.columns.as_ref() != Some(&series.columns) {
-            if self.any {
+            if self.has_output {
                 self.out.push(b'\n');
             }
-            self.any = true;
+            self.has_output = true;
             self.out.extend_from_slice(b"name,tags");
             for column in &*series.columns {
                 self.out.push(b',');
-                put_text(&mut self.out, &guarded(self.options, column));
+                put_text(&mut self.out, &escape_for_spreadsheet(self.options, column));
             }
             self.out.push(b'\n');
             self.columns = Some(series.columns.clone());
@@ -60,9 +60,9 @@ impl CsvEncoder {
             escape_tag_into(&mut tags, value);
         }
         let mut head = Vec::new();
-        put_text(&mut head, &guarded(self.options, &series.name));
+        put_text(&mut head, &escape_for_spreadsheet(self.options, &series.name));
         head.push(b',');
-        put_text(&mut head, &guarded(self.options, &tags));
+        put_text(&mut head, &escape_for_spreadsheet(self.options, &tags));
         for row in 0..series.rows() {
             self.out.extend_from_slice(&head);
             for cells in &series.values {
@@ -71,7 +71,7 @@ impl CsvEncoder {
                     Cells::Times(times) => self.time(times[row], series.zone),
                     Cells::Typed(column) => match &column.data {
                         ColumnData::String(values) if column.is_present(row) => {
-                            put_text(&mut self.out, &guarded(self.options, values.get(row)));
+                            put_text(&mut self.out, &escape_for_spreadsheet(self.options, values.get(row)));
                         }
                         _ => put_value(&mut self.out, column, row),
                     },
@@ -84,7 +84,7 @@ impl CsvEncoder {
 
     fn time(&mut self, time: i64, zone: Option<Zone>) {
         if self.options.is_for_spreadsheet && self.options.epoch.is_none() {
-            put_clock(&mut self.out, time, zone, b' ');
+            put_local_time(&mut self.out, time, zone, b' ');
             return;
         }
         let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit);
@@ -102,16 +102,16 @@ impl CsvEncoder {
                 self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes())
             }
             Cell::Boolean(value) => self.out.extend_from_slice(if *value { b"true" } else { b"false" }),
-            Cell::String(text) => put_text(&mut self.out, &guarded(self.options, text)),
+            Cell::String(text) => put_text(&mut self.out, &escape_for_spreadsheet(self.options, text)),
         }
     }
 
     pub fn end_statement(&mut self, error: Option<&str>) {
         if let Some(error) = error {
-            if self.any {
+            if self.has_output {
                 self.out.push(b'\n');
             }
-            self.any = true;
+            self.has_output = true;
             self.out.extend_from_slice(b"error\n");
             put_text(&mut self.out, error.as_bytes());
             self.out.push(b'\n');
@@ -120,8 +120,8 @@ impl CsvEncoder {
 }
 
 /// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it.
-fn guarded(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
-    if options.is_for_spreadsheet && (is_formula(text) || is_figure(text)) {
+fn escape_for_spreadsheet(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
+    if options.is_for_spreadsheet && (is_formula(text) || looks_numeric(text)) {
         Cow::Owned([b"'", text].concat())
     } else {
         Cow::Borrowed(text)
@@ -134,7 +134,7 @@ fn is_formula(text: &[u8]) -> bool {
 
 /// Returns whether `text` could be read as a number, date or time. A spreadsheet would drop digits from
 /// `007`, `16.10` or a long number. IPv4 addresses are safe.
-fn is_figure(text: &[u8]) -> bool {
+fn looks_numeric(text: &[u8]) -> bool {
     let is_address = text.split(|byte| *byte == b'.').count() == 4
         && text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.');
     !is_address
@@ -208,7 +208,7 @@ mod tests {
         );
     }
 
-    fn written(is_for_spreadsheet: bool, columns: [&str; 2], values: [Vec<Cell>; 2]) -> String {
+    fn encode_csv(is_for_spreadsheet: bool, columns: [&str; 2], values: [Vec<Cell>; 2]) -> String {
         let options = Options { format: Format::Csv, is_for_spreadsheet, ..Options::default() };
         let mut encoder = Encoder::new(options);
         encoder.begin_statement(0);
@@ -224,35 +224,35 @@ mod tests {
     }
 
     #[test]
-    fn a_text_stays_a_text_in_a_spreadsheet() {
-        let written = |is_for_spreadsheet| {
+    fn spreadsheet_mode_escapes_formulas() {
+        let encode = |is_for_spreadsheet| {
             let values =
                 [vec![Cell::text("=1+1"), Cell::text("a=b")], vec![Cell::Integer(-1), Cell::Float(-0.5)]];
-            written(is_for_spreadsheet, ["s", "v"], values)
+            encode_csv(is_for_spreadsheet, ["s", "v"], values)
         };
-        assert_eq!(written(false), "name,tags,s,v\n+m,,=1+1,-1\n+m,,a=b,-0.5\n");
-        assert_eq!(written(true), "\u{feff}name,tags,s,v\n'+m,,'=1+1,-1\n'+m,,a=b,-0.5\n");
+        assert_eq!(encode(false), "name,tags,s,v\n+m,,=1+1,-1\n+m,,a=b,-0.5\n");
+        assert_eq!(encode(true), "\u{feff}name,tags,s,v\n'+m,,'=1+1,-1\n'+m,,a=b,-0.5\n");
     }
 
     #[test]
-    fn only_texts_that_a_spreadsheet_would_change_have_an_apostrophe() {
+    fn only_ambiguous_strings_get_an_apostrophe() {
         let options = Options { format: Format::Csv, is_for_spreadsheet: true, ..Options::default() };
         for text in
             ["=1+1", "+1", "-1", "@x", "\t=1", "007", "16.10", "1e5", "2016-01-02", "12:30", "1/2", "5 %"]
         {
-            assert_eq!(guarded(options, text.as_bytes()), format!("'{text}").as_bytes());
+            assert_eq!(escape_for_spreadsheet(options, text.as_bytes()), format!("'{text}").as_bytes());
         }
         for text in ["", "a", "10.0.0.1", "eu-west-1", "5 GB", "v1.2", "e", "1f3a", "a=b", "Øre 5"] {
-            assert_eq!(guarded(options, text.as_bytes()), text.as_bytes());
+            assert_eq!(escape_for_spreadsheet(options, text.as_bytes()), text.as_bytes());
         }
     }
 
     #[test]
-    fn a_spreadsheet_gets_dates_it_knows() {
+    fn spreadsheet_mode_formats_times_as_dates() {
         let times =
             || [vec![Cell::Time(1_451_606_400_000_000_000)], vec![Cell::Time(1_451_606_400_500_000_000)]];
         let columns = ["time", "first"];
-        assert!(written(true, columns, times()).ends_with("2016-01-01 00:00:00,2016-01-01 00:00:00.5\n"));
-        assert!(written(false, columns, times()).ends_with("1451606400000000000,1451606400500000000\n"));
+        assert!(encode_csv(true, columns, times()).ends_with("2016-01-01 00:00:00,2016-01-01 00:00:00.5\n"));
+        assert!(encode_csv(false, columns, times()).ends_with("1451606400000000000,1451606400500000000\n"));
     }
 }

@@ -5,7 +5,7 @@ use tidemark_influxql::time_zone::Zone;
 
 use super::Options;
 use super::time::put_rfc3339;
-use crate::result::{Cell, Cells, Cut, Series};
+use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// See [`super::Encoder`].
 #[derive(Debug)]
@@ -19,14 +19,14 @@ pub struct JsonEncoder {
     /// The statement's offset in `out`, as long as none of its output has been sent.
     statement_at: Option<usize>,
     /// The series being written, with its row count in the current document.
-    open: Option<Open>,
+    open: Option<OpenSeries>,
     /// Series written in the current result object.
     series_written: usize,
     messages: Vec<(String, String)>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenSeries {
     head: Series,
     rows: usize,
     truncated: bool,
@@ -112,8 +112,8 @@ impl JsonEncoder {
         let rows = series.rows();
         if self.open.as_ref().is_some_and(|open| !open.head.is_same_series(series)) {
             self.close_series(false);
-            if self.is_chunked() && series.cut != Cut::Never {
-                self.end_result(series.cut == Cut::Rows, None);
+            if self.is_chunked() && series.split != ChunkSplit::Never {
+                self.end_result(series.split == ChunkSplit::Rows, None);
                 self.begin_result(id);
             }
         }
@@ -121,10 +121,10 @@ impl JsonEncoder {
             self.open_series(series);
         }
         while at < rows {
-            let held = self.open.as_ref().map_or(0, |open| open.rows);
-            let chunk_size = self.options.chunk_size.filter(|_| series.cut == Cut::Rows);
+            let rows_written = self.open.as_ref().map_or(0, |open| open.rows);
+            let chunk_size = self.options.chunk_size.filter(|_| series.split == ChunkSplit::Rows);
             if let Some(size) = chunk_size
-                && held >= size.max(1)
+                && rows_written >= size.max(1)
             {
                 self.close_series(true);
                 self.end_result(true, None);
@@ -134,7 +134,7 @@ impl JsonEncoder {
             }
             let mut take = rows - at;
             if let Some(size) = chunk_size {
-                take = take.min(size.max(1) - held);
+                take = take.min(size.max(1) - rows_written);
             }
             self.rows(series, at, at + take);
             if let Some(open) = &mut self.open {
@@ -145,7 +145,7 @@ impl JsonEncoder {
     }
 
     /// Marks the current series as truncated.
-    pub fn mark_cut(&mut self) {
+    pub fn mark_truncated(&mut self) {
         if let Some(open) = &mut self.open {
             open.truncated = true;
         }
@@ -190,7 +190,7 @@ impl JsonEncoder {
             self.out.push(b']');
         }
         let head = Series { name: series.name.clone(), tags: series.tags.clone(), ..Series::default() };
-        self.open = Some(Open { head, rows: 0, truncated: false });
+        self.open = Some(OpenSeries { head, rows: 0, truncated: false });
     }
 
     fn rows(&mut self, series: &Series, from: usize, to: usize) {
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_take_go_s_shortest_form() {
+    fn floats_use_the_shortest_form_like_go() {
         for (value, want) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -604,11 +604,11 @@ mod tests {
         }
     }
 
-    fn encode(options: Options, pieces: &[Series], error: Option<&str>) -> String {
+    fn encode(options: Options, chunks: &[Series], error: Option<&str>) -> String {
         let mut encoder = Encoder::new(options);
         encoder.begin_statement(0);
-        for piece in pieces {
-            encoder.series(piece);
+        for chunk in chunks {
+            encoder.series(chunk);
         }
         encoder.end_statement(error);
         encoder.finish();
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_series_are_joined() {
+    fn chunks_of_a_series_are_joined() {
         let options = Options { epoch: Epoch::from_parameter("ns"), ..Options::default() };
         assert_eq!(
             encode(options, &[series("m", &[1]), series("m", &[2]), series("n", &[3])], None),
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_say_whether_more_follows() {
+    fn chunks_are_marked_partial_if_more_follow() {
         let options =
             Options { epoch: Epoch::from_parameter("ns"), chunk_size: Some(2), ..Options::default() };
         let head = "{\"results\":[{\"statement_id\":0,\"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\"values\":";
@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn pretty_answers_are_indented_by_four() {
+    fn pretty_output_is_indented_by_four_spaces() {
         let options = Options { format: Format::Json { pretty: true }, ..Options::default() };
         assert_eq!(
             encode(options, &[], None),

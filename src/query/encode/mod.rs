@@ -65,7 +65,7 @@ impl Epoch {
 }
 
 /// Encodes the body of an error response.
-pub fn refusal(format: Format, text: &str) -> Vec<u8> {
+pub fn error_body(format: Format, text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     match format {
         Format::Json { pretty } => {
@@ -146,10 +146,10 @@ impl Encoder {
             return;
         }
         let Some(left) = &mut self.rows_left else { return self.writer.series(series) };
-        let is_cut = series.rows() > *left;
-        if is_cut {
+        let is_truncated = series.rows() > *left;
+        if is_truncated {
             self.writer.series(&series.first_rows(*left));
-            self.writer.mark_cut();
+            self.writer.mark_truncated();
             *left = 0;
         } else {
             *left -= series.rows();
@@ -192,10 +192,10 @@ impl Encoder {
     }
 
     /// Returns the number of bytes that cannot be sent until the length of their enclosing array is known.
-    pub fn held_bytes(&self) -> u64 {
+    pub fn pending_bytes(&self) -> u64 {
         match &self.writer {
             Writer::Json(_) | Writer::Csv(_) => 0,
-            Writer::MessagePack(encoder) => encoder.held_bytes(),
+            Writer::MessagePack(encoder) => encoder.pending_bytes(),
         }
     }
 
@@ -224,11 +224,11 @@ impl Writer {
     }
 
     /// Marks the last series as truncated.
-    fn mark_cut(&mut self) {
+    fn mark_truncated(&mut self) {
         match self {
-            Self::Json(encoder) => encoder.mark_cut(),
+            Self::Json(encoder) => encoder.mark_truncated(),
             Self::Csv(_) => {}
-            Self::MessagePack(encoder) => encoder.mark_cut(),
+            Self::MessagePack(encoder) => encoder.mark_truncated(),
         }
     }
 }

@@ -7,7 +7,7 @@
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
-use crate::result::{Cell, Cells, Cut, Series};
+use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// See [`super::Encoder`].
 #[derive(Debug)]
@@ -16,15 +16,15 @@ pub struct MessagePackEncoder {
     out: Vec<u8>,
     results: Vec<Vec<u8>>,
     statement: u64,
-    series: Vec<Held>,
+    series: Vec<PendingSeries>,
     messages: Vec<(String, String)>,
     /// Size of the incomplete document.
-    held_bytes: u64,
+    pending_bytes: u64,
 }
 
 /// A buffered series of the current result, with its encoded rows.
 #[derive(Debug)]
-struct Held {
+struct PendingSeries {
     head: Series,
     rows: u32,
     bytes: Vec<u8>,
@@ -40,12 +40,12 @@ impl MessagePackEncoder {
             statement: 0,
             series: Vec::new(),
             messages: Vec::new(),
-            held_bytes: 0,
+            pending_bytes: 0,
         }
     }
 
-    pub fn held_bytes(&self) -> u64 {
-        self.held_bytes
+    pub fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
     }
 
     pub fn ready(&self) -> usize {
@@ -65,21 +65,21 @@ impl MessagePackEncoder {
     }
 
     pub fn series(&mut self, series: &Series) {
-        let chunk = self.options.chunk_size.filter(|_| series.cut != Cut::Never);
+        let chunk = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
         for row in 0..series.rows().max(1) {
-            let same = self.series.last().is_some_and(|held| held.head.is_same_series(series));
-            let cut = same
-                && series.cut == Cut::Rows
+            let same = self.series.last().is_some_and(|pending| pending.head.is_same_series(series));
+            let is_chunk_full = same
+                && series.split == ChunkSplit::Rows
                 && chunk.is_some_and(|size| {
-                    self.series.last().is_some_and(|held| held.rows as usize >= size.max(1))
+                    self.series.last().is_some_and(|pending| pending.rows as usize >= size.max(1))
                 });
-            if !same || cut {
+            if !same || is_chunk_full {
                 if chunk.is_some() && !self.series.is_empty() {
                     if let Some(last) = self.series.last_mut() {
-                        last.partial = cut;
+                        last.partial = is_chunk_full;
                     }
-                    self.end_result(series.cut == Cut::Rows, None);
-                    self.document();
+                    self.end_result(series.split == ChunkSplit::Rows, None);
+                    self.end_document();
                 }
                 let head = Series {
                     name: series.name.clone(),
@@ -87,33 +87,33 @@ impl MessagePackEncoder {
                     columns: series.columns.clone(),
                     ..Series::default()
                 };
-                self.held_bytes += head_bytes(&head);
-                self.series.push(Held { head, rows: 0, bytes: Vec::new(), partial: false });
+                self.pending_bytes += head_bytes(&head);
+                self.series.push(PendingSeries { head, rows: 0, bytes: Vec::new(), partial: false });
             }
             if row >= series.rows() {
                 break;
             }
             let epoch = self.options.epoch.map(|epoch| epoch.unit);
-            if let Some(held) = self.series.last_mut() {
-                held.rows += 1;
-                let before = held.bytes.len();
-                put_array(&mut held.bytes, series.values.len() as u32);
+            if let Some(pending) = self.series.last_mut() {
+                pending.rows += 1;
+                let before = pending.bytes.len();
+                put_array(&mut pending.bytes, series.values.len() as u32);
                 for cells in &series.values {
                     match cells {
-                        Cells::Times(times) => put_time(&mut held.bytes, times[row], epoch),
-                        Cells::Typed(column) => put_value(&mut held.bytes, column, row),
-                        Cells::Mixed(cells) => put_cell(&mut held.bytes, &cells[row], epoch),
+                        Cells::Times(times) => put_time(&mut pending.bytes, times[row], epoch),
+                        Cells::Typed(column) => put_value(&mut pending.bytes, column, row),
+                        Cells::Mixed(cells) => put_cell(&mut pending.bytes, &cells[row], epoch),
                     }
                 }
-                self.held_bytes += (held.bytes.len() - before) as u64;
+                self.pending_bytes += (pending.bytes.len() - before) as u64;
             }
         }
     }
 
     /// Marks the last series as truncated.
-    pub fn mark_cut(&mut self) {
-        if let Some(held) = self.series.last_mut() {
-            held.partial = true;
+    pub fn mark_truncated(&mut self) {
+        if let Some(pending) = self.series.last_mut() {
+            pending.partial = true;
         }
     }
 
@@ -121,17 +121,17 @@ impl MessagePackEncoder {
         // A chunked response keeps the rows that preceded the error.
         if error.is_some() && self.options.chunk_size.is_some() && !self.series.is_empty() {
             self.end_result(true, None);
-            self.document();
+            self.end_document();
         }
         self.end_result(false, error);
         if self.options.chunk_size.is_some() {
-            self.document();
+            self.end_document();
         }
     }
 
     pub fn finish(&mut self) {
         if self.options.chunk_size.is_none() {
-            self.document();
+            self.end_document();
         }
     }
 
@@ -164,8 +164,8 @@ impl MessagePackEncoder {
         // A result without rows has an empty list.
         put_str(&mut out, b"series");
         put_array(&mut out, series.len() as u32);
-        for held in series {
-            put_series(&mut out, &held);
+        for pending in series {
+            put_series(&mut out, &pending);
         }
         if partial {
             put_str(&mut out, b"partial");
@@ -174,9 +174,9 @@ impl MessagePackEncoder {
         self.results.push(out);
     }
 
-    fn document(&mut self) {
+    fn end_document(&mut self) {
         let results = std::mem::take(&mut self.results);
-        self.held_bytes = 0;
+        self.pending_bytes = 0;
         self.out.push(0x81);
         put_str(&mut self.out, b"results");
         put_array(&mut self.out, results.len() as u32);
@@ -193,10 +193,10 @@ fn head_bytes(head: &Series) -> u64 {
     (64 + head.name.len() + tags.sum::<usize>() + columns.sum::<usize>()) as u64
 }
 
-fn put_series(out: &mut Vec<u8>, held: &Held) {
-    let head = &held.head;
+fn put_series(out: &mut Vec<u8>, pending: &PendingSeries) {
+    let head = &pending.head;
     let members =
-        2 + u8::from(!head.name.is_empty()) + u8::from(!head.tags.is_empty()) + u8::from(held.partial);
+        2 + u8::from(!head.name.is_empty()) + u8::from(!head.tags.is_empty()) + u8::from(pending.partial);
     out.push(0x80 | members);
     if !head.name.is_empty() {
         put_str(out, b"name");
@@ -216,9 +216,9 @@ fn put_series(out: &mut Vec<u8>, held: &Held) {
         put_str(out, column);
     }
     put_str(out, b"values");
-    put_array(out, held.rows);
-    out.extend_from_slice(&held.bytes);
-    if held.partial {
+    put_array(out, pending.rows);
+    out.extend_from_slice(&pending.bytes);
+    if pending.partial {
         put_str(out, b"partial");
         out.push(0xc3);
     }
@@ -233,15 +233,15 @@ fn put_array(out: &mut Vec<u8>, length: u32) {
 }
 
 /// Appends a length in its shortest form: in the marker byte, or in the two or four bytes after it.
-fn put_length(out: &mut Vec<u8>, length: u32, [within, two, four]: [u8; 3]) {
+fn put_length(out: &mut Vec<u8>, length: u32, [fix_marker, marker16, marker32]: [u8; 3]) {
     match length {
-        0..=15 => out.push(within | length as u8),
+        0..=15 => out.push(fix_marker | length as u8),
         16..=0xffff => {
-            out.push(two);
+            out.push(marker16);
             out.extend_from_slice(&(length as u16).to_be_bytes());
         }
         _ => {
-            out.push(four);
+            out.push(marker32);
             out.extend_from_slice(&length.to_be_bytes());
         }
     }

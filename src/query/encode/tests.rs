@@ -4,7 +4,7 @@ use serde_json::{Value as Json, json};
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::{Encoder, Epoch, Format, Options};
-use crate::result::{Cell, Cells, Cut, Series};
+use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 const FORMATS: [Format; 3] = [Format::Json { pretty: false }, Format::Csv, Format::MessagePack];
 
@@ -34,7 +34,7 @@ fn series(host: &str, times: &[i64]) -> Series {
 }
 
 /// Returns a series with every kind of cell, like a SHOW result.
-fn listed() -> Series {
+fn mixed_series() -> Series {
     let cells = [
         Cell::Null,
         Cell::Time(7_000),
@@ -49,7 +49,7 @@ fn listed() -> Series {
 }
 
 /// Encodes a response with several statements.
-fn answer(encoder: &mut Encoder) {
+fn sample_response(encoder: &mut Encoder) {
     encoder.begin_statement(0);
     encoder.message("warning", "deprecated");
     encoder.series(&series("a", &[1, 2]));
@@ -59,12 +59,12 @@ fn answer(encoder: &mut Encoder) {
     encoder.begin_statement(1);
     encoder.end_statement(None);
     encoder.begin_statement(2);
-    encoder.series(&listed());
-    encoder.series(&Series { name: b"shown too".to_vec(), ..listed() });
+    encoder.series(&mixed_series());
+    encoder.series(&Series { name: b"shown too".to_vec(), ..mixed_series() });
     encoder.end_statement(None);
     encoder.begin_statement(3);
-    encoder.series(&Series { cut: Cut::Series, ..series("c", &[1, 2]) });
-    encoder.series(&Series { cut: Cut::Series, ..series("d", &[3]) });
+    encoder.series(&Series { split: ChunkSplit::Series, ..series("c", &[1, 2]) });
+    encoder.series(&Series { split: ChunkSplit::Series, ..series("d", &[3]) });
     encoder.end_statement(None);
     encoder.begin_statement(4);
     encoder.series(&series("", &[1, 2, 3]));
@@ -72,14 +72,14 @@ fn answer(encoder: &mut Encoder) {
     encoder.finish();
 }
 
-fn encoded(options: Options, answer: impl FnOnce(&mut Encoder)) -> Vec<u8> {
+fn encoded(options: Options, write: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut encoder = Encoder::new(options);
-    answer(&mut encoder);
+    write(&mut encoder);
     encoder.take()
 }
 
 /// Decodes and consumes one MessagePack value.
-fn take(bytes: &mut &[u8]) -> Json {
+fn decode_value(bytes: &mut &[u8]) -> Json {
     fn number<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
         let (head, rest) = bytes.split_first_chunk().expect("not cut");
         *bytes = rest;
@@ -102,12 +102,14 @@ fn take(bytes: &mut &[u8]) -> Json {
         0..=0x7f => json!(first),
         0x80..=0x8f | 0xde | 0xdf => {
             let pairs = (0..length(bytes, first, [0xde, 0xdf])).map(|_| {
-                let name = take(bytes).as_str().expect("a text").to_owned();
-                (name, take(bytes))
+                let name = decode_value(bytes).as_str().expect("a text").to_owned();
+                (name, decode_value(bytes))
             });
             Json::Object(pairs.collect())
         }
-        0x90..=0x9f | 0xdc | 0xdd => (0..length(bytes, first, [0xdc, 0xdd])).map(|_| take(bytes)).collect(),
+        0x90..=0x9f | 0xdc | 0xdd => {
+            (0..length(bytes, first, [0xdc, 0xdd])).map(|_| decode_value(bytes)).collect()
+        }
         0xa0..=0xbf => text(bytes, usize::from(first & 0x1f)),
         0xc0 => Json::Null,
         0xc2 => json!(false),
@@ -146,7 +148,7 @@ fn take(bytes: &mut &[u8]) -> Json {
 fn unpacked(mut bytes: &[u8]) -> Vec<Json> {
     let mut documents = Vec::new();
     while !bytes.is_empty() {
-        documents.push(take(&mut bytes));
+        documents.push(decode_value(&mut bytes));
     }
     documents
 }
@@ -168,11 +170,11 @@ fn as_in_message_pack(text: &str) -> Vec<Json> {
 }
 
 #[test]
-fn message_pack_has_the_tree_of_the_json_answer() {
+fn message_pack_has_the_same_structure_as_json() {
     for chunk_size in [None, Some(1), Some(2), Some(3), Some(4), Some(100)] {
         let options = Options { epoch: Epoch::from_parameter("u"), chunk_size, ..Options::default() };
-        let text = String::from_utf8(encoded(options, answer)).expect("JSON is UTF-8");
-        let packed = encoded(Options { format: Format::MessagePack, ..options }, answer);
+        let text = String::from_utf8(encoded(options, sample_response)).expect("JSON is UTF-8");
+        let packed = encoded(Options { format: Format::MessagePack, ..options }, sample_response);
         let documents = unpacked(&packed);
         assert_eq!(documents, as_in_message_pack(&text), "chunks of {chunk_size:?}");
         assert_eq!(documents.len() > 1, chunk_size.is_some());
@@ -180,7 +182,7 @@ fn message_pack_has_the_tree_of_the_json_answer() {
 }
 
 #[test]
-fn times_of_message_pack_are_extension_five_also_before_1970() {
+fn message_pack_times_use_extension_type_5() {
     let times = |times: &[i64]| {
         let packed = encoded(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
             encoder.begin_statement(0);
@@ -201,7 +203,7 @@ fn times_of_message_pack_are_extension_five_also_before_1970() {
 }
 
 #[test]
-fn numbers_and_lengths_of_message_pack_take_the_shortest_form() {
+fn message_pack_uses_the_shortest_encoding() {
     let cell = |cell: Cell| {
         let packed = encoded(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
             encoder.begin_statement(0);
@@ -269,7 +271,7 @@ fn numbers_and_lengths_of_message_pack_take_the_shortest_form() {
 }
 
 #[test]
-fn an_answer_with_as_many_rows_as_there_may_be_ends_there_in_every_format() {
+fn row_limit_truncates_the_response_in_every_format() {
     // Columns: row limit, rows written, whether the last series is partial, whether the limit is reached.
     for (limit, rows, is_cut, is_full) in [
         (0, 7, false, false),
@@ -315,27 +317,27 @@ fn an_answer_with_as_many_rows_as_there_may_be_ends_there_in_every_format() {
 }
 
 #[test]
-fn a_chunked_answer_has_all_rows_whatever_the_limit_is() {
+fn chunked_response_ignores_the_row_limit() {
     for format in FORMATS {
         let options = |row_max| Options { format, chunk_size: Some(2), row_max, ..Options::default() };
-        assert_eq!(encoded(options(3), answer), encoded(options(0), answer), "{format:?}");
+        assert_eq!(encoded(options(3), sample_response), encoded(options(0), sample_response), "{format:?}");
     }
 }
 
 #[test]
-fn bytes_that_wait_for_their_document_are_told_until_it_is_whole() {
+fn pending_bytes_are_reported_until_the_document_ends() {
     for format in FORMATS {
         let options = Options { format, ..Options::default() };
         let mut encoder = Encoder::new(options);
         encoder.begin_statement(0);
         let rows = |encoder: &mut Encoder, host: &str| {
-            let before = encoder.held_bytes();
+            let before = encoder.pending_bytes();
             encoder.series(&series(host, &[50; 100]));
-            encoder.held_bytes() - before
+            encoder.pending_bytes() - before
         };
         let (first, second) = (rows(&mut encoder, "a"), rows(&mut encoder, "b"));
         encoder.end_statement(None);
-        let held = encoder.held_bytes();
+        let held = encoder.pending_bytes();
         encoder.finish();
         let length = encoder.take().len() as u64;
         match format {
@@ -346,7 +348,7 @@ fn bytes_that_wait_for_their_document_are_told_until_it_is_whole() {
             }
             _ => assert_eq!((first, second, held), (0, 0, 0), "{format:?}"),
         }
-        assert_eq!(encoder.held_bytes(), 0);
+        assert_eq!(encoder.pending_bytes(), 0);
     }
 }
 
@@ -365,7 +367,7 @@ fn a_series_without_rows_shows_its_columns() {
 }
 
 #[test]
-fn first_rows_keep_what_a_series_is() {
+fn first_rows_keeps_name_tags_and_columns() {
     let whole = series("a", &[1, 2, 3]);
     let part = whole.first_rows(2);
     assert_eq!(
@@ -378,7 +380,7 @@ fn first_rows_keep_what_a_series_is() {
     assert!(
         matches!(&part.values[2], Cells::Typed(Column { data: ColumnData::Integer(values), .. }) if values.len() == 2)
     );
-    assert_eq!(listed().first_rows(1).rows(), 1);
+    assert_eq!(mixed_series().first_rows(1).rows(), 1);
 }
 
 #[test]

@@ -6,7 +6,7 @@ const SECOND: i64 = 1_000_000_000;
 
 /// Appends `2006-01-02T15:04:05.999999999Z`, or with the zone's offset in place of the `Z`.
 pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
-    let offset = put_clock(out, time, zone, b'T');
+    let offset = put_local_time(out, time, zone, b'T');
     if offset == 0 {
         out.push(b'Z');
         return;
@@ -19,23 +19,23 @@ pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
 }
 
 /// Appends the local date and time, joined by `separator`. Returns the zone's UTC offset in seconds.
-pub fn put_clock(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, between: u8) -> i64 {
+pub fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, separator: u8) -> i64 {
     let offset = zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)));
     let seconds = time.div_euclid(SECOND) + offset;
     let nanos = time.rem_euclid(SECOND) as u32;
-    let (days, of_day) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400) as u32);
-    let (year, month, day) = civil(days);
+    let (days, second_of_day) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400) as u32);
+    let (year, month, day) = civil_from_days(days);
     put_digits(out, year as u32, 4);
     out.push(b'-');
     put_digits(out, month, 2);
     out.push(b'-');
     put_digits(out, day, 2);
-    out.push(between);
-    put_digits(out, of_day / 3600, 2);
+    out.push(separator);
+    put_digits(out, second_of_day / 3600, 2);
     out.push(b':');
-    put_digits(out, of_day / 60 % 60, 2);
+    put_digits(out, second_of_day / 60 % 60, 2);
     out.push(b':');
-    put_digits(out, of_day % 60, 2);
+    put_digits(out, second_of_day % 60, 2);
     if nanos > 0 {
         out.push(b'.');
         put_digits(out, nanos, 9);
@@ -58,14 +58,14 @@ fn put_digits(out: &mut Vec<u8>, value: u32, width: usize) {
 
 /// Converts days since 1970-01-01 to a Gregorian year, month and day, using 400-year eras that start in
 /// March.
-fn civil(days: i64) -> (i64, u32, u32) {
+fn civil_from_days(days: i64) -> (i64, u32, u32) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * of_year + 2) / 153;
-    let day = (of_year - (153 * month_from_march + 2) / 5 + 1) as u32;
+    let day_of_era = days.rem_euclid(146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let month_from_march = (5 * day_of_year + 2) / 153;
+    let day = (day_of_year - (153 * month_from_march + 2) / 5 + 1) as u32;
     let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 } as u32;
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
@@ -87,6 +87,6 @@ mod tests {
         check(1_500_000_000, None, "1970-01-01T00:00:01.5Z");
         check(-1, None, "1969-12-31T23:59:59.999999999Z");
         check(i64::MIN + 2, None, "1677-09-21T00:12:43.145224194Z");
-        check(946_728_000_000_000_000, Zone::named("America/Los_Angeles"), "2000-01-01T04:00:00-08:00");
+        check(946_728_000_000_000_000, Zone::from_name("America/Los_Angeles"), "2000-01-01T04:00:00-08:00");
     }
 }

@@ -42,17 +42,17 @@ enum Stage<'a> {
         transformer: Transformer,
     },
     HoltWinters {
-        wanted: HoltWinters,
+        options: HoltWinters,
     },
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
     /// Results that the cores computed as partial aggregates.
-    Given(Points),
+    Precomputed(Points),
 }
 
 impl<'a> CallState<'a> {
     pub fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
         let (stage, from) = match &call.node {
-            CallNode::Reduce { from, .. } => (
+            CallNode::Reduce { input: from, .. } => (
                 Stage::Reduce {
                     column: column_of(from),
                     reducers: BTreeMap::new(),
@@ -61,12 +61,14 @@ impl<'a> CallState<'a> {
                 },
                 from,
             ),
-            CallNode::Transform { transform, from, windows } => {
+            CallNode::Transform { transform, input: from, windows } => {
                 let input = input_type(from, plan);
                 let transformer = Transformer::new(transform.clone(), *windows, plan.ascending, input);
                 (Stage::Transform { column: column_of(from), transformer }, from)
             }
-            CallNode::HoltWinters { wanted, from } => (Stage::HoltWinters { wanted: *wanted }, from),
+            CallNode::HoltWinters { params: wanted, input: from } => {
+                (Stage::HoltWinters { options: *wanted }, from)
+            }
         };
         let stage = match from {
             CallInput::Column(_) => stage,
@@ -85,8 +87,8 @@ impl<'a> CallState<'a> {
                 let windows = node_windows(&self.plan.node);
                 // Rows outside the range occur only if the scan was extended for another call.
                 let rows = match windows {
-                    Some(windows) if (windows.start, windows.end) != plan.read => {
-                        within(times, windows, self.ascending)
+                    Some(windows) if (windows.start, windows.end) != plan.read_range => {
+                        rows_in_range(times, windows, self.ascending)
                     }
                     _ => 0..times.len(),
                 };
@@ -101,7 +103,7 @@ impl<'a> CallState<'a> {
         if let Stage::Nested(inner, _) = &self.stage {
             return inner.first_outside(plan, times, columns);
         }
-        let CallNode::Reduce { from: CallInput::Column(column), windows, .. } = &self.plan.node else {
+        let CallNode::Reduce { input: CallInput::Column(column), windows, .. } = &self.plan.node else {
             return None;
         };
         if windows.interval.is_some() || !plan.reads_subquery() {
@@ -129,7 +131,7 @@ impl<'a> CallState<'a> {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
             // The later windows of a percentile affect the next series; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) => None,
-            (Stage::Reduce { reducers, .. }, CallNode::Reduce { per, .. }) if per.is_empty() => {
+            (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by: per, .. }) if per.is_empty() => {
                 reducers.values().next().map(|reducer| &reducer.out)
             }
             _ => None,
@@ -143,24 +145,24 @@ impl<'a> CallState<'a> {
             Stage::Transform { transformer, .. } => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
             Stage::HoltWinters { .. } => 0,
-            Stage::Given(points) => points.bytes(),
+            Stage::Precomputed(points) => points.bytes(),
         }
     }
 
     /// Consumes the cores' partial aggregates for the series instead of rows.
-    pub fn give(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
+    pub fn push_partials(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
         match &mut self.stage {
-            Stage::Nested(inner, _) => inner.give(calls, windows, partials),
+            Stage::Nested(inner, _) => inner.push_partials(calls, windows, partials),
             stage => {
                 if let CallNode::Reduce {
                     function,
-                    from: CallInput::Column(column),
+                    input: CallInput::Column(column),
                     windows: range,
-                    at_window,
+                    uses_window_time: at_window,
                     ..
                 } = &self.plan.node
                 {
-                    *stage = Stage::Given(from_partials(
+                    *stage = Stage::Precomputed(from_partials(
                         function,
                         self.plan.output,
                         *column,
@@ -179,10 +181,10 @@ impl<'a> CallState<'a> {
     /// future is boxed because calls nest.
     pub fn finish<'c>(
         self,
-        fills: bool,
+        apply_fill: bool,
         rows_wanted: u64,
         buckets_max: u64,
-        ending: &'c mut Ending,
+        termination: &'c mut EarlyTermination,
         control: &'c Control,
     ) -> Pin<Box<dyn Future<Output = Result<Points>> + 'c>>
     where
@@ -190,9 +192,10 @@ impl<'a> CallState<'a> {
     {
         Box::pin(async move {
             let (plan, ascending) = (self.plan, self.ascending);
-            let points = self.finish_unfilled(fills, rows_wanted, buckets_max, ending, control).await?;
+            let points =
+                self.finish_unfilled(apply_fill, rows_wanted, buckets_max, termination, control).await?;
             match &plan.node {
-                CallNode::Reduce { fill: Some(fill), windows, .. } if fills => {
+                CallNode::Reduce { fill: Some(fill), windows, .. } if apply_fill => {
                     let mut filler =
                         Filler::new(points, *fill, *windows, ascending, buckets_max, rows_wanted)?;
                     filler.next(rows_wanted, control).await
@@ -207,12 +210,13 @@ impl<'a> CallState<'a> {
         self,
         rows_wanted: u64,
         buckets_max: u64,
-        ending: &mut Ending,
+        termination: &mut EarlyTermination,
         control: &Control,
     ) -> Result<Filler> {
         let (plan, ascending) = (self.plan, self.ascending);
-        ending.is_inner = true;
-        let points = Box::pin(self.finish_unfilled(true, u64::MAX, buckets_max, ending, control)).await?;
+        termination.is_inner = true;
+        let points =
+            Box::pin(self.finish_unfilled(true, u64::MAX, buckets_max, termination, control)).await?;
         match &plan.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
                 Filler::without_nulls(points, *fill, *windows, ascending, buckets_max, rows_wanted)
@@ -224,21 +228,21 @@ impl<'a> CallState<'a> {
     /// Returns the call's results before its own fill. `apply_fill` says whether that fill follows.
     async fn finish_unfilled(
         self,
-        fills: bool,
+        apply_fill: bool,
         rows_wanted: u64,
         buckets_max: u64,
-        ending: &mut Ending,
+        termination: &mut EarlyTermination,
         control: &Control,
     ) -> Result<Points> {
         let Self { plan, ascending, stage } = self;
         let (mut points, holes) =
-            finish_stage(stage, plan, ascending, rows_wanted, buckets_max, ending, control).await?;
+            finish_stage(stage, plan, ascending, rows_wanted, buckets_max, termination, control).await?;
         if let CallNode::Reduce { fill, windows, .. } = &plan.node {
-            let windows = (fills && fill.is_some()).then_some(windows);
-            if ending.has_company && !ending.is_inner {
-                ending.put_off(&points.times, &holes, windows, ascending);
-            } else if let Some(row) = ending.row(&points.times, &holes, windows, ascending) {
-                points.keep(0..row);
+            let windows = (apply_fill && fill.is_some()).then_some(windows);
+            if termination.has_siblings && !termination.is_inner {
+                termination.delay(&points.times, &holes, windows, ascending);
+            } else if let Some(row) = termination.cutoff_row(&points.times, &holes, windows, ascending) {
+                points.retain_range(0..row);
             }
         }
         Ok(points)
@@ -251,34 +255,34 @@ impl<'a> CallState<'a> {
 /// consumer may poll again without noticing: a fill polls once for every window that it generates, and the
 /// emitter reads one row ahead. That many consecutive holes are tolerated after a result.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Ending {
+pub struct EarlyTermination {
     pub is_ended: bool,
     /// The number of holes that can still be skipped before one ends the output.
-    left: u64,
+    holes_allowed: u64,
     /// True if the call is the argument of another call, which does not poll again.
     is_inner: bool,
     /// True if the statement has other calls, which keep the output going.
-    has_company: bool,
+    has_siblings: bool,
     /// With sibling calls, the number of polls that return nothing before the next point.
-    late: u64,
+    empty_polls: u64,
 }
 
-impl Ending {
-    pub fn new(has_company: bool) -> Self {
-        Self { has_company, ..Self::default() }
+impl EarlyTermination {
+    pub fn new(has_siblings: bool) -> Self {
+        Self { has_siblings, ..Self::default() }
     }
 
     /// Delays the call's output relative to its siblings. Each hole consumes one poll, and each output row
     /// polls twice: for the next timestamp and for its value. Windows generated by a fill absorb holes
     /// without a delay.
-    fn put_off(&mut self, times: &[i64], holes: &[usize], windows: Option<&Windows>, ascending: bool) {
+    fn delay(&mut self, times: &[i64], holes: &[usize], windows: Option<&Windows>, ascending: bool) {
         let leading = holes.iter().take_while(|at| **at == 0).count() as u64;
-        let unseen = leading.min(self.left);
-        self.late += leading - unseen;
-        self.left -= unseen;
+        let absorbed = leading.min(self.holes_allowed);
+        self.empty_polls += leading - absorbed;
+        self.holes_allowed -= absorbed;
         if let Some(last) = times.last() {
             let trailing = holes.iter().rev().take_while(|at| **at == times.len()).count() as u64;
-            self.left = windows
+            self.holes_allowed = windows
                 .map_or(0, |windows| windows_after(windows, *last, ascending))
                 .saturating_sub(trailing);
         }
@@ -286,40 +290,41 @@ impl Ending {
 
     /// Simulates one poll and returns whether it yields a point. If the series has no more points (`has_more`
     /// is false), the poll reaches the next series and may absorb one of its leading holes.
-    fn asked(&mut self, has_more: bool) -> bool {
-        if self.late > 0 {
-            self.late -= 1;
+    fn poll(&mut self, has_more: bool) -> bool {
+        if self.empty_polls > 0 {
+            self.empty_polls -= 1;
             return false;
         }
-        self.left += u64::from(!has_more);
+        self.holes_allowed += u64::from(!has_more);
         has_more
     }
 
     /// Returns the row at which the series is cut off, if any. `holes` lists the rows that follow a hole.
     /// `windows` is set if empty windows are filled.
-    fn row(
+    fn cutoff_row(
         &mut self,
         times: &[i64],
         holes: &[usize],
         windows: Option<&Windows>,
         ascending: bool,
     ) -> Option<usize> {
-        let ahead = u64::from(!self.is_inner);
-        let left_after =
-            |row: usize| ahead + windows.map_or(0, |windows| windows_after(windows, times[row], ascending));
-        let mut met = 0;
+        let lookahead = u64::from(!self.is_inner);
+        let allowed_after = |row: usize| {
+            lookahead + windows.map_or(0, |windows| windows_after(windows, times[row], ascending))
+        };
+        let mut rows_seen = 0;
         for &hole in holes {
-            if hole > met {
-                (self.left, met) = (left_after(hole - 1), hole);
+            if hole > rows_seen {
+                (self.holes_allowed, rows_seen) = (allowed_after(hole - 1), hole);
             }
-            let Some(left) = self.left.checked_sub(1) else {
+            let Some(left) = self.holes_allowed.checked_sub(1) else {
                 self.is_ended = true;
                 return Some(hole);
             };
-            self.left = left;
+            self.holes_allowed = left;
         }
-        if times.len() > met {
-            self.left = left_after(times.len() - 1);
+        if times.len() > rows_seen {
+            self.holes_allowed = allowed_after(times.len() - 1);
         }
         None
     }
@@ -342,11 +347,15 @@ const STEP_POINTS: usize = 1024;
 const POINT_NS: u64 = 50;
 
 /// Passes `points` to `push` in batches, yielding between them.
-async fn in_steps(points: &Points, control: &Control, mut push: impl FnMut(&[i64], &Column)) -> Result<()> {
+async fn push_in_batches(
+    points: &Points,
+    control: &Control,
+    mut push: impl FnMut(&[i64], &Column),
+) -> Result<()> {
     for start in (0..points.times.len()).step_by(STEP_POINTS) {
         let end = (start + STEP_POINTS).min(points.times.len());
         push(&points.times[start..end], &points.values.slice(start, end));
-        control.spent((end - start) as u64 * POINT_NS).await?;
+        control.charge((end - start) as u64 * POINT_NS).await?;
     }
     Ok(())
 }
@@ -372,7 +381,7 @@ fn node_windows(node: &CallNode) -> Option<&Windows> {
     }
 }
 
-fn within(times: &[i64], windows: &Windows, ascending: bool) -> Range<usize> {
+fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usize> {
     if ascending {
         times.partition_point(|time| *time < windows.start)
             ..times.partition_point(|time| *time <= windows.end)
@@ -393,20 +402,25 @@ fn push_stage(
 ) {
     match stage {
         Stage::Reduce { column: Some(column), reducers, aux_types, seed } => {
-            let whole = rows == (0..times.len());
-            let carried: Vec<&Column> = aux.iter().map(|at| &columns[*at]).collect();
-            let CallNode::Reduce { function, windows, at_window, per, .. } = &call.node else { return };
+            let is_full_batch = rows == (0..times.len());
+            let aux_columns: Vec<&Column> = aux.iter().map(|at| &columns[*at]).collect();
+            let CallNode::Reduce { function, windows, uses_window_time: at_window, group_by: per, .. } =
+                &call.node
+            else {
+                return;
+            };
             let input = plan.inputs[*column].kind.field_type().unwrap_or(FieldType::Float);
-            let make = || Reducer::new(function.clone(), *windows, *at_window, input, aux_types, *seed);
+            let new_reducer =
+                || Reducer::new(function.clone(), *windows, *at_window, input, aux_types, *seed);
             if per.is_empty() {
-                let reducer = reducers.entry(Vec::new()).or_insert_with(make);
-                if whole {
-                    reducer.push(times, &columns[*column], &carried);
+                let reducer = reducers.entry(Vec::new()).or_insert_with(new_reducer);
+                if is_full_batch {
+                    reducer.push(times, &columns[*column], &aux_columns);
                 } else {
                     let values = rows::slice(&columns[*column], rows.clone());
-                    let carried: Vec<Column> =
-                        carried.iter().map(|column| rows::slice(column, rows.clone())).collect();
-                    reducer.push(&times[rows], &values, &carried.iter().collect::<Vec<_>>());
+                    let aux_columns: Vec<Column> =
+                        aux_columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
+                    reducer.push(&times[rows], &values, &aux_columns.iter().collect::<Vec<_>>());
                 }
                 return;
             }
@@ -427,9 +441,9 @@ fn push_stage(
                 if !values.is_present(0) {
                     continue;
                 }
-                let carried: Vec<Column> =
-                    carried.iter().map(|column| rows::slice(column, row..row + 1)).collect();
-                reducer.push(&times[row..row + 1], &values, &carried.iter().collect::<Vec<_>>());
+                let aux_columns: Vec<Column> =
+                    aux_columns.iter().map(|column| rows::slice(column, row..row + 1)).collect();
+                reducer.push(&times[row..row + 1], &values, &aux_columns.iter().collect::<Vec<_>>());
             }
         }
         Stage::Transform { column: Some(column), transformer } => {
@@ -449,13 +463,15 @@ async fn finish_stage(
     ascending: bool,
     rows_wanted: u64,
     buckets_max: u64,
-    ending: &mut Ending,
+    termination: &mut EarlyTermination,
     control: &Control,
 ) -> Result<(Points, Vec<usize>)> {
     let points = match stage {
-        Stage::Given(points) => points,
+        Stage::Precomputed(points) => points,
         Stage::Reduce { reducers, aux_types, .. } => {
-            let CallNode::Reduce { function, windows, at_window, per, .. } = &plan.node else {
+            let CallNode::Reduce { function, windows, uses_window_time: at_window, group_by: per, .. } =
+                &plan.node
+            else {
                 return Ok((Points::empty(plan.output, &[]), Vec::new()));
             };
             if per.is_empty() {
@@ -469,24 +485,24 @@ async fn finish_stage(
                 });
             }
             // Apply the function to the best points of all tag combinations, in time order.
-            let mut gathered = Points::empty(plan.output, &aux_types);
+            let mut candidates = Points::empty(plan.output, &aux_types);
             for mut reducer in reducers.into_values() {
                 reducer.finish();
                 let rows = 0..reducer.out.times.len();
-                gathered.times.extend_from_slice(&reducer.out.times);
-                rows::append(&mut gathered.values, &reducer.out.values, rows.clone());
-                for (to, from) in gathered.aux.iter_mut().zip(&reducer.out.aux) {
+                candidates.times.extend_from_slice(&reducer.out.times);
+                rows::append(&mut candidates.values, &reducer.out.values, rows.clone());
+                for (to, from) in candidates.aux.iter_mut().zip(&reducer.out.aux) {
                     rows::append(to, from, rows.clone());
                 }
             }
-            let mut order: Vec<usize> = (0..gathered.times.len()).collect();
+            let mut order: Vec<usize> = (0..candidates.times.len()).collect();
             order.sort_by(|a, b| {
-                let by_time = gathered.times[*a].cmp(&gathered.times[*b]);
+                let by_time = candidates.times[*a].cmp(&candidates.times[*b]);
                 if ascending { by_time } else { by_time.reverse() }
             });
-            let times: Vec<i64> = order.iter().map(|row| gathered.times[*row]).collect();
-            let values = rows::take(&gathered.values, &order);
-            let aux: Vec<Column> = gathered.aux.iter().map(|column| rows::take(column, &order)).collect();
+            let times: Vec<i64> = order.iter().map(|row| candidates.times[*row]).collect();
+            let values = rows::take(&candidates.values, &order);
+            let aux: Vec<Column> = candidates.aux.iter().map(|column| rows::take(column, &order)).collect();
             let mut reducer =
                 Reducer::new(function.clone(), *windows, *at_window, plan.output, &aux_types, 1);
             reducer.push(&times, &values, &aux.iter().collect::<Vec<_>>());
@@ -501,13 +517,14 @@ async fn finish_stage(
         Stage::Nested(inner, outer) => {
             if let Stage::Transform { transformer, .. } = *outer {
                 let points =
-                    transform_call(*inner, transformer, rows_wanted, buckets_max, ending, control).await?;
+                    transform_call(*inner, transformer, rows_wanted, buckets_max, termination, control)
+                        .await?;
                 return Ok((points, Vec::new()));
             }
-            let mut argument = inner.finish_argument(u64::MAX, buckets_max, ending, control).await?;
+            let mut argument = inner.finish_argument(u64::MAX, buckets_max, termination, control).await?;
             let points = argument.next(u64::MAX, control).await?;
             match *outer {
-                Stage::HoltWinters { wanted } => {
+                Stage::HoltWinters { options: wanted } => {
                     let mut times = Vec::new();
                     let mut values = Vec::new();
                     for (row, time) in points.times.iter().enumerate() {
@@ -523,18 +540,20 @@ async fn finish_stage(
                     out
                 }
                 Stage::Reduce { .. } => {
-                    let CallNode::Reduce { function, windows, at_window, .. } = &plan.node else {
+                    let CallNode::Reduce { function, windows, uses_window_time: at_window, .. } = &plan.node
+                    else {
                         return Ok((points, Vec::new()));
                     };
                     let input = points.values.field_type();
                     let mut reducer = Reducer::new(function.clone(), *windows, *at_window, input, &[], 1);
-                    in_steps(&points, control, |times, values| reducer.push(times, values, &[])).await?;
+                    push_in_batches(&points, control, |times, values| reducer.push(times, values, &[]))
+                        .await?;
                     reducer.finish();
                     reducer.out
                 }
                 other => {
                     let other =
-                        finish_stage(other, plan, ascending, rows_wanted, buckets_max, ending, control);
+                        finish_stage(other, plan, ascending, rows_wanted, buckets_max, termination, control);
                     Box::pin(other).await?.0
                 }
             }
@@ -550,7 +569,7 @@ async fn transform_call(
     mut outermost: Transformer,
     rows_wanted: u64,
     buckets_max: u64,
-    ending: &mut Ending,
+    termination: &mut EarlyTermination,
     control: &Control,
 ) -> Result<Points> {
     // Innermost first.
@@ -563,18 +582,18 @@ async fn transform_call(
         pipeline.insert(0, transformer);
         argument = *inner;
     }
-    let mut windows = argument.finish_argument(rows_wanted, buckets_max, ending, control).await?;
+    let mut windows = argument.finish_argument(rows_wanted, buckets_max, termination, control).await?;
     while let missing @ 1.. = rows_wanted.saturating_sub(outermost.out.times.len() as u64) {
         let mut points = windows.next(missing.min(STEP_POINTS as u64), control).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
-            in_steps(&points, control, |times, values| transformer.push(times, values)).await?;
+            push_in_batches(&points, control, |times, values| transformer.push(times, values)).await?;
             if is_end {
                 transformer.finish();
             }
             points = transformer.out.drain();
         }
-        in_steps(&points, control, |times, values| outermost.push(times, values)).await?;
+        push_in_batches(&points, control, |times, values| outermost.push(times, values)).await?;
         if is_end {
             outermost.finish();
             break;
@@ -593,8 +612,9 @@ fn from_partials(
     windows: &[i64],
     partials: &[PartialColumn],
 ) -> Points {
-    let find = |kind: PartialKind| calls.position(column, kind).and_then(|at| partials.get(at));
-    let at = |start: i64| if start <= MIN_TIME { 0 } else { start };
+    let find =
+        |kind: PartialKind| calls.position(column, kind).and_then(|window_time| partials.get(window_time));
+    let window_time = |start: i64| if start <= MIN_TIME { 0 } else { start };
     let mut out = Points::empty(output, &[]);
     match function {
         Reduce::Mean => {
@@ -607,19 +627,19 @@ fn from_partials(
                 if let (Some(sum), Some(count)) = (float_at(&sums.values, row), float_at(&counts.values, row))
                     && count > 0.0
                 {
-                    out.times.push(at(*start));
+                    out.times.push(window_time(*start));
                     means.push(sum / count);
                 }
             }
             out.values = Column { data: ColumnData::Float(means), present: None };
         }
         Reduce::Spread => {
-            let (Some(least), Some(most)) = (find(PartialKind::Min), find(PartialKind::Max)) else {
+            let (Some(minimums), Some(maximums)) = (find(PartialKind::Min), find(PartialKind::Max)) else {
                 return out;
             };
             for (row, start) in windows.iter().enumerate() {
-                if let (Some(min), Some(max)) = (least.values.get(row), most.values.get(row)) {
-                    out.push(at(*start), spread(&min, &max));
+                if let (Some(min), Some(max)) = (minimums.values.get(row), maximums.values.get(row)) {
+                    out.push(window_time(*start), spread(&min, &max));
                 }
             }
         }
@@ -633,17 +653,18 @@ fn from_partials(
                 _ => PartialKind::Last,
             };
             let Some(partial) = find(kind) else { return out };
-            let is_none = |row: usize| match &partial.values.data {
+            let is_zero_count = |row: usize| match &partial.values.data {
                 ColumnData::Integer(counts) => kind == PartialKind::Count && counts[row] == 0,
                 _ => false,
             };
-            let rows: Vec<usize> =
-                (0..windows.len()).filter(|row| partial.values.is_present(*row) && !is_none(*row)).collect();
+            let rows: Vec<usize> = (0..windows.len())
+                .filter(|row| partial.values.is_present(*row) && !is_zero_count(*row))
+                .collect();
             out.times = rows
                 .iter()
                 .map(|row| match partial.times.get(*row) {
                     Some(time) if !at_window => *time,
-                    _ => at(windows[*row]),
+                    _ => window_time(windows[*row]),
                 })
                 .collect();
             rows::append(&mut out.values, &rows::take(&partial.values, &rows), 0..rows.len());
@@ -655,17 +676,18 @@ fn from_partials(
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
 pub async fn join(
     calls: Vec<Points>,
-    endings: &mut [Ending],
+    terminations: &mut [EarlyTermination],
     ascending: bool,
     fill_with: Fill,
     control: &Control,
 ) -> Result<(Vec<i64>, Vec<Column>)> {
     let mut calls = calls;
-    let same =
+    let same_times =
         calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
-    let repeats = calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
-    let is_late = endings.iter().any(|ending| ending.late > 0);
-    if calls.len() == 1 || (same && !repeats && !is_late) {
+    let has_duplicates =
+        calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
+    let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
+    if calls.len() == 1 || (same_times && !has_duplicates && !is_delayed) {
         let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
         let mut columns = Vec::with_capacity(calls.len());
         for call in calls {
@@ -678,8 +700,8 @@ pub async fn join(
     let mut columns: Vec<Column> = calls.iter().map(|call| Column::empty(call.values.field_type())).collect();
     while calls.iter().zip(&at).any(|(call, at)| *at < call.times.len()) {
         let mut next: Option<i64> = None;
-        for ((call, at), ending) in calls.iter().zip(&at).zip(endings.iter_mut()) {
-            if ending.asked(*at < call.times.len())
+        for ((call, at), termination) in calls.iter().zip(&at).zip(terminations.iter_mut()) {
+            if termination.poll(*at < call.times.len())
                 && let Some(time) = call.times.get(*at)
             {
                 next = Some(
@@ -689,17 +711,17 @@ pub async fn join(
         }
         let Some(time) = next else {
             // InfluxDB would stop here if no other series follows, and lose the delayed points.
-            endings.iter_mut().for_each(|ending| ending.late = 0);
+            terminations.iter_mut().for_each(|termination| termination.empty_polls = 0);
             continue;
         };
         times.push(time);
         if times.len().is_multiple_of(STEP_POINTS) {
-            control.spent((STEP_POINTS * calls.len()) as u64 * POINT_NS).await?;
+            control.charge((STEP_POINTS * calls.len()) as u64 * POINT_NS).await?;
         }
-        for (((call, at), column), ending) in
-            calls.iter().zip(&mut at).zip(&mut columns).zip(endings.iter_mut())
+        for (((call, at), column), termination) in
+            calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())
         {
-            if ending.asked(*at < call.times.len()) && call.times.get(*at) == Some(&time) {
+            if termination.poll(*at < call.times.len()) && call.times.get(*at) == Some(&time) {
                 rows::append(column, &call.values, *at..*at + 1);
                 *at += 1;
             } else {

@@ -8,8 +8,8 @@ use hashbrown::HashMap;
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanGroup};
 
-use super::call_streams::{Meeting, Way, meeting};
-use super::merge::Merged;
+use super::call_streams::{ReadMode, SeriesOverlap, series_overlap};
+use super::merge::MergedChunk;
 use super::sources::open;
 use crate::control::Control;
 use crate::error::Result;
@@ -19,43 +19,43 @@ use crate::source::DataSource;
 
 /// Tie resolution state for one scan of partial aggregates.
 #[derive(Default)]
-pub struct Edges {
+pub struct FirstLastResolver {
     /// Whether there are too many series to reproduce InfluxDB's order. `None` until checked.
-    are_too_many: Option<bool>,
+    too_many_series: Option<bool>,
     /// Cached results by call and tag set.
-    found: HashMap<PartialCall, HashMap<ScanGroup, (i64, Column)>>,
+    results: HashMap<PartialCall, HashMap<ScanGroup, (i64, Column)>>,
 }
 
-impl Edges {
+impl FirstLastResolver {
     /// Replaces tied results in `merged` with the rows that InfluxDB would select.
-    pub async fn settle<D: DataSource>(
+    pub async fn resolve<D: DataSource>(
         &mut self,
         scan: &MeasurementScan,
         plan: &Plan,
         source: &D,
         control: &Control,
-        merged: &mut Merged,
+        merged: &mut MergedChunk,
     ) -> Result<()> {
-        let Merged::Partials { group, partials, .. } = merged else { return Ok(()) };
-        let Some(folded) = plan.partials.as_ref().filter(|_| plan.windows.interval.is_none()) else {
+        let MergedChunk::Partials { group, partials, .. } = merged else { return Ok(()) };
+        let Some(pushdown) = plan.partials.as_ref().filter(|_| plan.windows.interval.is_none()) else {
             return Ok(());
         };
-        for (call, partial) in folded.calls.iter().zip(partials) {
+        for (call, partial) in pushdown.calls.iter().zip(partials) {
             if !partial.tied || !matches!(call.kind, PartialKind::First | PartialKind::Last) {
                 continue;
             }
-            if self.are_too_many.is_none() {
-                let meeting = meeting(source, scan, plan, control.limits().budget_bytes).await?;
-                self.are_too_many = Some(meeting == Meeting::TooMany);
+            if self.too_many_series.is_none() {
+                let overlap = series_overlap(source, scan, plan, control.limits().budget_bytes).await?;
+                self.too_many_series = Some(overlap == SeriesOverlap::TooMany);
             }
-            if self.are_too_many == Some(true) {
+            if self.too_many_series == Some(true) {
                 return Ok(());
             }
-            if !self.found.contains_key(call) {
-                let found = read(scan, plan, source, control, call).await?;
-                self.found.insert(*call, found);
+            if !self.results.contains_key(call) {
+                let results = read(scan, plan, source, control, call).await?;
+                self.results.insert(*call, results);
             }
-            if let Some((time, value)) = self.found.get(call).and_then(|found| found.get(group)) {
+            if let Some((time, value)) = self.results.get(call).and_then(|results| results.get(group)) {
                 partial.times = vec![*time];
                 partial.values = value.clone();
             }
@@ -72,17 +72,17 @@ async fn read<D: DataSource>(
     control: &Control,
     call: &PartialCall,
 ) -> Result<HashMap<ScanGroup, (i64, Column)>> {
-    let mut found = HashMap::new();
-    let way = Way::Edge { column: call.column, descending: call.kind == PartialKind::Last };
-    let Some(scan) = way.narrowed(plan, scan) else { return Ok(found) };
-    let mut edges = open(&scan, plan, source, control, plan.read, way).await?;
-    while let Some(edge) = edges.next().await? {
-        let Merged::Rows { group, times, columns } = edge else { continue };
+    let mut results = HashMap::new();
+    let mode = ReadMode::FirstLast { column: call.column, descending: call.kind == PartialKind::Last };
+    let Some(scan) = mode.narrowed(plan, scan) else { return Ok(results) };
+    let mut first_rows = open(&scan, plan, source, control, plan.read_range, mode).await?;
+    while let Some(chunk) = first_rows.next().await? {
+        let MergedChunk::Rows { group, times, columns } = chunk else { continue };
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };
         let is_second = times.get(1) == Some(first) && rows::compare(column, 1, column, 0).is_gt();
         let at = usize::from(is_second);
-        found.insert(group, (*first, rows::slice(column, at..at + 1)));
+        results.insert(group, (*first, rows::slice(column, at..at + 1)));
     }
-    control.scanned(edges.peak_bytes());
-    Ok(found)
+    control.record_scan_peak(first_rows.peak_bytes());
+    Ok(results)
 }

@@ -7,7 +7,7 @@
 /// Establishes the heap invariant.
 pub fn init<T>(items: &mut [T], precedes: &impl Fn(&T, &T) -> bool) {
     for root in (0..items.len() / 2).rev() {
-        down(items, root, precedes);
+        sift_down(items, root, precedes);
     }
 }
 
@@ -27,11 +27,11 @@ pub fn push<T>(items: &mut Vec<T>, item: T, precedes: &impl Fn(&T, &T) -> bool) 
 pub fn pop<T>(items: &mut Vec<T>, precedes: &impl Fn(&T, &T) -> bool) -> Option<T> {
     let last = items.len().checked_sub(1)?;
     items.swap(0, last);
-    down(&mut items[..last], 0, precedes);
+    sift_down(&mut items[..last], 0, precedes);
     items.pop()
 }
 
-fn down<T>(items: &mut [T], mut root: usize, precedes: &impl Fn(&T, &T) -> bool) {
+fn sift_down<T>(items: &mut [T], mut root: usize, precedes: &impl Fn(&T, &T) -> bool) {
     loop {
         let left = 2 * root + 1;
         if left >= items.len() {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_equal_items_the_one_that_waited_comes_first() {
+    fn equal_items_alternate_when_pushed_back() {
         let precedes = |a: &(i64, char), b: &(i64, char)| a.0 < b.0;
         let mut items = vec![(1, 'a'), (1, 'b')];
         init(&mut items, &precedes);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn items_come_least_first() {
+    fn items_pop_in_ascending_order() {
         let precedes = |a: &u32, b: &u32| a < b;
         let mut items = vec![5, 3, 8, 1, 9, 2];
         init(&mut items, &precedes);

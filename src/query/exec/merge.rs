@@ -7,13 +7,13 @@ use std::cmp::Ordering;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
-use tidemark_engine::scan::gather::{RowAt, gather};
+use tidemark_engine::scan::gather::{RowRef, gather};
 use tidemark_engine::scan::partial::merge_partials;
 use tidemark_engine::scan::request::{PartialColumn, PartialKind, ScanChunk, ScanGroup};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 use super::series_limit::TagSets;
-use super::tie_order::{Step, TieOrder, Ties};
+use super::tie_order::{Step, TieMerger, TieOrder};
 use crate::error::Result;
 use crate::rows;
 use crate::source::ChunkStream;
@@ -24,17 +24,17 @@ pub struct MergedScan<S> {
     descending: bool,
     kinds: Vec<PartialKind>,
     /// If the query has a single window, its start. Replaces the start that each sub-range's stream reports.
-    whole: Option<i64>,
+    single_window_start: Option<i64>,
     /// Set if the cores send lookahead rows and ties must follow InfluxDB's order.
     tie_order: Option<TieOrder>,
     /// The tag set that is being merged in tie order.
-    ties: Option<(ScanGroup, Ties)>,
+    ties: Option<(ScanGroup, TieMerger)>,
 }
 
 struct Head<S> {
     stream: S,
     /// The tag sets to return, matched against a prefix of the group's values. `None` returns all.
-    only: Option<Rc<TagSets>>,
+    allowed_tag_sets: Option<Rc<TagSets>>,
     chunk: Option<ScanChunk>,
     /// The number of rows consumed from `chunk`.
     at: usize,
@@ -43,7 +43,7 @@ struct Head<S> {
 
 /// A chunk of merged output.
 #[derive(Debug)]
-pub enum Merged {
+pub enum MergedChunk {
     Rows { group: ScanGroup, times: Vec<i64>, columns: Vec<Column> },
     Partials { group: ScanGroup, windows: Vec<i64>, partials: Vec<PartialColumn> },
 }
@@ -58,8 +58,9 @@ impl<S: ChunkStream> Head<S> {
                         ScanChunk::Rows { group, times, .. } => (group, times.is_empty()),
                         ScanChunk::Partials { group, windows, .. } => (group, windows.is_empty()),
                     };
-                    if !empty && self.only.as_ref().is_none_or(|only| is_among(only, group)) {
-                        self.chunk = Some(if descending { ties_reversed(chunk) } else { chunk });
+                    if !empty && self.allowed_tag_sets.as_ref().is_none_or(|only| contains_group(only, group))
+                    {
+                        self.chunk = Some(if descending { reverse_ties(chunk) } else { chunk });
                         self.at = 0;
                     }
                 }
@@ -93,12 +94,12 @@ impl<S: ChunkStream> Head<S> {
 impl<S: ChunkStream> MergedScan<S> {
     /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
     pub fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
-        let head = |stream| Head { stream, only: None, chunk: None, at: 0, ended: false };
+        let head = |stream| Head { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
         Self {
             heads: streams.into_iter().map(head).collect(),
             descending,
             kinds,
-            whole: None,
+            single_window_start: None,
             tie_order: None,
             ties: None,
         }
@@ -110,14 +111,14 @@ impl<S: ChunkStream> MergedScan<S> {
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
         kinds: Vec<PartialKind>,
-        whole: Option<i64>,
+        single_window_start: Option<i64>,
     ) -> Self {
-        let head = |(stream, only)| Head { stream, only, chunk: None, at: 0, ended: false };
+        let head = |(stream, only)| Head { stream, allowed_tag_sets: only, chunk: None, at: 0, ended: false };
         Self {
             heads: streams.into_iter().map(head).collect(),
             descending,
             kinds,
-            whole,
+            single_window_start,
             tie_order: None,
             ties: None,
         }
@@ -135,7 +136,7 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Returns the next chunk. Groups are ordered, as are the rows within a group.
-    pub async fn next(&mut self) -> Result<Option<Merged>> {
+    pub async fn next(&mut self) -> Result<Option<MergedChunk>> {
         if self.ties.is_some()
             && let Some(rows) = self.tied_rows().await?
         {
@@ -158,23 +159,23 @@ impl<S: ChunkStream> MergedScan<S> {
         }
         let Some(group) = least.cloned() else { return Ok(None) };
         if let Some(order) = &self.tie_order {
-            self.ties = Some((group, Ties::new(order.clone(), self.heads.len())));
+            self.ties = Some((group, TieMerger::new(order.clone(), self.heads.len())));
             return self.tied_rows().await;
         }
-        let mut holders = Vec::new();
+        let mut group_heads = Vec::new();
         for (at, head) in self.heads.iter().enumerate() {
             if head.group() == Some(&group) {
-                holders.push(at);
+                group_heads.push(at);
             }
         }
-        match self.heads[holders[0]].chunk {
-            Some(ScanChunk::Partials { .. }) => self.partials(group, &holders).await.map(Some),
-            _ => Ok(Some(self.rows(group, &holders))),
+        match self.heads[group_heads[0]].chunk {
+            Some(ScanChunk::Partials { .. }) => self.partials(group, &group_heads).await.map(Some),
+            _ => Ok(Some(self.rows(group, &group_heads))),
         }
     }
 
     /// Returns the next rows of the current tag set, or `None` at its end.
-    async fn tied_rows(&mut self) -> Result<Option<Merged>> {
+    async fn tied_rows(&mut self) -> Result<Option<MergedChunk>> {
         let Some((group, ties)) = &mut self.ties else { return Ok(None) };
         while let Step::Chunk(stream) = ties.step() {
             let head = &mut self.heads[stream];
@@ -182,17 +183,17 @@ impl<S: ChunkStream> MergedScan<S> {
             if head.group() == Some(&*group)
                 && let Some(chunk) = head.chunk.take()
             {
-                ties.take(stream, chunk);
+                ties.push_chunk(stream, chunk);
             } else {
-                ties.end(stream);
+                ties.end_stream(stream);
             }
         }
         match ties.rows() {
-            Some((times, columns)) => Ok(Some(Merged::Rows { group: group.clone(), times, columns })),
+            Some((times, columns)) => Ok(Some(MergedChunk::Rows { group: group.clone(), times, columns })),
             None => {
                 let Some((group, ties)) = self.ties.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
-                for head in self.heads.iter_mut().filter(|_| ties.is_edge()) {
+                for head in self.heads.iter_mut().filter(|_| ties.is_first_last()) {
                     while head.group() == Some(&group) {
                         head.chunk = None;
                         head.fill(false).await?;
@@ -204,13 +205,13 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Reads and merges all partial aggregates of a group from every core.
-    async fn partials(&mut self, group: ScanGroup, holders: &[usize]) -> Result<Merged> {
+    async fn partials(&mut self, group: ScanGroup, group_heads: &[usize]) -> Result<MergedChunk> {
         let mut parts: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
-        for &holder in holders {
-            let head = &mut self.heads[holder];
+        for &index in group_heads {
+            let head = &mut self.heads[index];
             while head.group() == Some(&group) {
                 if let Some(ScanChunk::Partials { mut windows, partials, .. }) = head.chunk.take() {
-                    if let Some(start) = self.whole {
+                    if let Some(start) = self.single_window_start {
                         windows.fill(start);
                     }
                     parts.push((windows, partials));
@@ -221,45 +222,45 @@ impl<S: ChunkStream> MergedScan<S> {
         if parts.len() == 1
             && let Some((windows, partials)) = parts.pop()
         {
-            return Ok(Merged::Partials { group, windows, partials });
+            return Ok(MergedChunk::Partials { group, windows, partials });
         }
         let parts: Vec<(&[i64], &[PartialColumn])> =
             parts.iter().map(|(windows, partials)| (windows.as_slice(), partials.as_slice())).collect();
-        let (windows, partials) = merge_partials(&self.kinds, self.descending, &parts, &Pace::new()).await;
-        Ok(Merged::Partials { group, windows, partials })
+        let (windows, partials) =
+            merge_partials(&self.kinds, self.descending, &parts, &YieldBudget::new()).await;
+        Ok(MergedChunk::Partials { group, windows, partials })
     }
 
     /// Merges the rows of a group until one core's chunk is exhausted.
-    fn rows(&mut self, group: ScanGroup, holders: &[usize]) -> Merged {
-        if let [holder] = holders {
-            let head = &mut self.heads[*holder];
+    fn rows(&mut self, group: ScanGroup, group_heads: &[usize]) -> MergedChunk {
+        if let [index] = group_heads {
+            let head = &mut self.heads[*index];
             let at = head.at;
             if let Some(ScanChunk::Rows { mut times, mut columns, .. }) = head.chunk.take() {
                 if at > 0 {
                     columns = columns.iter().map(|column| rows::slice(column, at..times.len())).collect();
                     times.drain(..at);
                 }
-                return Merged::Rows { group, times, columns };
+                return MergedChunk::Rows { group, times, columns };
             }
-            return Merged::Rows { group, times: Vec::new(), columns: Vec::new() };
+            return MergedChunk::Rows { group, times: Vec::new(), columns: Vec::new() };
         }
         let descending = self.descending;
         // Compute the row order first, then copy each column in one pass.
-        let mut order: Vec<RowAt> = Vec::new();
+        let mut order: Vec<RowRef> = Vec::new();
         let mut at: Vec<usize> = self.heads.iter().map(|head| head.at).collect();
         loop {
             // Find the two earliest heads. The first can advance until it reaches the second.
             let mut first: Option<usize> = None;
             let mut second: Option<usize> = None;
-            for &holder in holders {
-                let before = |other: usize| {
-                    precedes(&self.heads, (holder, at[holder]), (other, at[other]), descending)
-                };
+            for &index in group_heads {
+                let before =
+                    |other: usize| precedes(&self.heads, (index, at[index]), (other, at[other]), descending);
                 if first.is_none_or(before) {
                     second = first;
-                    first = Some(holder);
+                    first = Some(index);
                 } else if second.is_none_or(before) {
-                    second = Some(holder);
+                    second = Some(index);
                 }
             }
             let Some(first) = first else { break };
@@ -289,18 +290,18 @@ impl<S: ChunkStream> MergedScan<S> {
                 head.chunk = None;
             }
         }
-        Merged::Rows { group, times, columns }
+        MergedChunk::Rows { group, times, columns }
     }
 }
 
 /// Returns whether a prefix of the group's values is one of the tag sets.
-fn is_among(only: &TagSets, group: &ScanGroup) -> bool {
+fn contains_group(only: &TagSets, group: &ScanGroup) -> bool {
     only.first().is_some_and(|any| only.contains(&group.values[..any.len().min(group.values.len())]))
 }
 
 /// Reverses each run of equal timestamps. Cores send ties in ascending series order, but descending queries
 /// need the opposite.
-fn ties_reversed(chunk: ScanChunk) -> ScanChunk {
+fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
     let ScanChunk::Rows { group, times, columns, series, series_keys } = chunk else { return chunk };
     if !times.windows(2).any(|pair| pair[0] == pair[1]) {
         return ScanChunk::Rows { group, times, columns, series, series_keys };

@@ -36,41 +36,41 @@ use super::functions::fill;
 use super::plan::{CallInput, CallNode, CallPlan, Output, Plan};
 use super::rows::{self, RowBatch, SeriesId};
 use super::source::DataSource;
-use call_streams::Lanes;
-use calls::{CallState, Ending, join};
-use regroup::Gathered;
-use sources::InBatch;
+use call_streams::CallStreams;
+use calls::{CallState, EarlyTermination, join};
+use regroup::Regrouper;
+use sources::InputBatch;
 
 /// Maximum rows and approximate maximum cells per result chunk, the unit of encoding and sending.
-const PIECE_ROWS: usize = 8192;
-const PIECE_CELLS: usize = 64 << 10;
+const CHUNK_ROWS: usize = 8192;
+const CHUNK_CELLS: usize = 64 << 10;
 /// Estimated cost of emitting one cell, in nanoseconds.
 const CELL_NS: u64 = 10;
 /// Estimated cost of one row in one call, in nanoseconds.
 const CALL_NS: u64 = 20;
 /// Estimated fixed cost per call and series, in nanoseconds.
-const CALL_BEGUN_NS: u64 = 200;
+const CALL_SETUP_NS: u64 = 200;
 
 /// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
 pub struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
     control: Control,
     seed: u64,
-    lanes: Lanes<'a, D>,
-    group: Option<Group<'a>>,
+    streams: CallStreams<'a, D>,
+    group: Option<SeriesState<'a>>,
     ready: VecDeque<RowBatch>,
-    gathered: Gathered,
+    regrouper: Regrouper,
     /// Early termination state per call; see [`CallState::first_outside`] and [`CallState::finish`].
-    endings: Vec<Ending>,
+    terminations: Vec<EarlyTermination>,
     ended: bool,
 }
 
 /// The state of the current series.
-struct Group<'a> {
+struct SeriesState<'a> {
     series: Rc<SeriesId>,
     skipped: bool,
     calls: Vec<CallState<'a>>,
-    held: i64,
+    tracked_bytes: i64,
     offset_left: u64,
     /// Rows still allowed by LIMIT, or `None` if there is no limit.
     limit_left: Option<u64>,
@@ -80,16 +80,16 @@ struct Group<'a> {
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
     pub fn new(plan: &'a Plan, source: &'a D, control: Control, seed: u64) -> Self {
-        let lanes = Lanes::new(plan, source, &control, seed);
+        let streams = CallStreams::new(plan, source, &control, seed);
         Self {
             plan,
             control,
             seed,
-            lanes,
+            streams,
             group: None,
             ready: VecDeque::new(),
-            gathered: Gathered::default(),
-            endings: vec![Ending::new(plan.calls.len() > 1); plan.calls.len()],
+            regrouper: Regrouper::default(),
+            terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
             ended: false,
         }
     }
@@ -99,11 +99,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     pub fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
             let control = self.control.clone();
-            let next = or(self.find_next(), async { Err(control.ended().await) }).await;
+            let next = or(self.find_next(), async { Err(control.canceled().await) }).await;
             if next.is_err() {
                 // Dropping thousands of open scans at once would stall the core.
-                let _leaving = control.leaving();
-                self.lanes.let_go().await;
+                let _cleanup = control.begin_cleanup();
+                self.streams.close().await;
             }
             next
         })
@@ -118,14 +118,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 return Ok(None);
             }
             self.control.check()?;
-            match self.lanes.next().await? {
+            match self.streams.next().await? {
                 Some((calls, batch)) => {
-                    self.take(&calls, batch).await?;
+                    self.process_batch(&calls, batch).await?;
                     self.skip_beyond_limit();
                 }
                 None => {
                     self.finish_group().await?;
-                    self.flush_gathered().await?;
+                    self.flush_regrouped().await?;
                     self.ended = true;
                 }
             }
@@ -133,11 +133,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 
     /// Processes a batch for the calls listed in `call_indexes`.
-    async fn take(&mut self, fed: &[usize], batch: InBatch) -> Result<()> {
+    async fn process_batch(&mut self, call_indexes: &[usize], batch: InputBatch) -> Result<()> {
         if self.group.as_ref().is_none_or(|group| group.series != *batch.series()) {
             self.finish_group().await?;
             self.begin_group(batch.series().clone())?;
-            self.control.spent(CALL_BEGUN_NS * self.plan.calls.len() as u64).await?;
+            self.control.charge(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
         let Some(group) = &mut self.group else { return Ok(()) };
         if group.skipped {
@@ -145,29 +145,33 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
         let plan = self.plan;
         match batch {
-            InBatch::Partials { windows, partials, .. } => {
-                self.control.read(windows.len() as u64)?;
+            InputBatch::Partials { windows, partials, .. } => {
+                self.control.count_points(windows.len() as u64)?;
                 if let Some(calls) = &plan.partials {
-                    for &at in fed {
-                        group.calls[at].give(calls, &windows, &partials);
-                        self.control.spent(CALL_BEGUN_NS + CALL_NS * windows.len() as u64).await?;
+                    for &at in call_indexes {
+                        group.calls[at].push_partials(calls, &windows, &partials);
+                        self.control.charge(CALL_SETUP_NS + CALL_NS * windows.len() as u64).await?;
                     }
                 }
             }
-            InBatch::Truncated { windows, .. } => {
+            InputBatch::Truncated { windows, .. } => {
                 let limits = self.control.limits();
                 let max = limits.windows_max();
-                return Err(too_many_windows(QueryError::BucketsMax { wanted: windows, max }, max, &limits));
+                return Err(window_limit_error(
+                    QueryError::BucketsMax { wanted: windows, max },
+                    max,
+                    &limits,
+                ));
             }
-            InBatch::Rows(batch) => {
-                self.control.read(batch.times.len() as u64)?;
+            InputBatch::Rows(batch) => {
+                self.control.count_points(batch.times.len() as u64)?;
                 if plan.calls.is_empty() {
-                    return self.raw(batch).await;
+                    return self.emit_raw(batch).await;
                 }
-                self.control.spent(CALL_NS * (batch.times.len() * fed.len()) as u64).await?;
-                for &at in fed {
-                    let (call, ending) = (&mut group.calls[at], &mut self.endings[at]);
-                    if ending.is_ended || call.has_results(plan.rows_wanted()) {
+                self.control.charge(CALL_NS * (batch.times.len() * call_indexes.len()) as u64).await?;
+                for &at in call_indexes {
+                    let (call, termination) = (&mut group.calls[at], &mut self.terminations[at]);
+                    if termination.is_ended || call.has_results(plan.rows_needed()) {
                         continue;
                     }
                     match call.first_outside(plan, &batch.times, &batch.columns) {
@@ -175,22 +179,22 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                         Some(row) => {
                             // A subquery's window may begin before the time range. InfluxDB ends the call's
                             // output there.
-                            ending.is_ended = true;
+                            termination.is_ended = true;
                             let mut before = batch.clone();
                             before.slice(0..row);
                             call.push(plan, &before.times, &before.columns, &plan.aux);
                         }
                     }
                 }
-                let held: u64 = group.calls.iter().map(CallState::bytes).sum();
-                let change = held as i64 - group.held;
-                group.held = held as i64;
-                self.control.hold(change)?;
+                let used_bytes: u64 = group.calls.iter().map(CallState::bytes).sum();
+                let change = used_bytes as i64 - group.tracked_bytes;
+                group.tracked_bytes = used_bytes as i64;
+                self.control.track_memory(change)?;
                 if let [call] = group.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
-                    return match plan.is_gathered() {
-                        true => self.hand_on(points.times, vec![points.values]).await,
+                    return match plan.is_regrouped() {
+                        true => self.emit_unlimited(points.times, vec![points.values]).await,
                         false => self.emit(points.times, vec![points.values]).await,
                     };
                 }
@@ -202,12 +206,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Skips the remaining rows of the current series once its LIMIT is reached.
     fn skip_beyond_limit(&mut self) {
         let Some(group) = self.group.as_mut().filter(|group| !group.skipped) else { return };
-        let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_wanted());
+        let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_needed());
         if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
             group.skipped = true;
             // Without GROUP BY tags the measurement has only one series, so the scan can stop.
-            if self.plan.dimensions.is_empty() && self.lanes.can_leave() {
-                self.lanes.leave();
+            if self.plan.dimensions.is_empty() && self.streams.can_skip_source() {
+                self.streams.skip_source();
             }
         }
     }
@@ -220,11 +224,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             .map(|at| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float))
             .collect();
         let calls = plan.calls.iter().map(|call| CallState::new(call, plan, &aux_types, self.seed)).collect();
-        self.group = Some(Group {
+        self.group = Some(SeriesState {
             series,
             skipped: false,
             calls,
-            held: 0,
+            tracked_bytes: 0,
             offset_left: plan.offset,
             limit_left: (plan.limit > 0).then_some(plan.limit),
             previous: vec![None; plan.aux.len()],
@@ -233,59 +237,62 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 
     /// Fills and emits the rows of a query that has no calls.
-    async fn raw(&mut self, batch: RowBatch) -> Result<()> {
+    async fn emit_raw(&mut self, batch: RowBatch) -> Result<()> {
         let plan = self.plan;
         let RowBatch { times, columns, .. } = batch;
         let mut inputs: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
-        let mut carried: Vec<Column> = plan
+        let mut aux_columns: Vec<Column> = plan
             .aux
             .iter()
             .map(|at| inputs[*at].take().unwrap_or_else(|| rows::absent(None, times.len())))
             .collect();
         match plan.fill {
             Fill::Integer(_) | Fill::Number(_) => {
-                carried = carried.into_iter().map(|column| fill::fill_absent(column, plan.fill)).collect();
+                aux_columns =
+                    aux_columns.into_iter().map(|column| fill::fill_absent(column, plan.fill)).collect();
             }
             Fill::Previous => {
                 if let Some(group) = &mut self.group {
-                    for (column, previous) in carried.iter_mut().zip(&mut group.previous).take(plan.own_aux) {
+                    for (column, previous) in
+                        aux_columns.iter_mut().zip(&mut group.previous).take(plan.own_aux)
+                    {
                         *column = carry_forward(column, previous);
                     }
                 }
             }
             _ => {}
         }
-        self.emit(times, carried).await
+        self.emit(times, aux_columns).await
     }
 
     async fn finish_group(&mut self) -> Result<()> {
         let Some(group) = &mut self.group else { return Ok(()) };
         let calls = std::mem::take(&mut group.calls);
-        let held = std::mem::take(&mut group.held);
+        let tracked_bytes = std::mem::take(&mut group.tracked_bytes);
         if calls.is_empty() {
             self.group = None;
             return Ok(());
         }
         let limits = self.control.limits();
         let windows_max = limits.windows_max();
-        let fills = regroup::pending_fill(self.plan).is_none();
-        let rows_wanted = self.plan.rows_wanted();
+        let apply_fill = regroup::pending_fill(self.plan).is_none();
+        let rows_wanted = self.plan.rows_needed();
         let mut finished = Vec::with_capacity(calls.len());
-        for (call, ending) in calls.into_iter().zip(&mut self.endings) {
-            let made = call.finish(fills, rows_wanted, windows_max, ending, &self.control).await;
-            finished.push(made.map_err(|error| too_many_windows(error, windows_max, &limits))?);
-            self.control.spent(CALL_BEGUN_NS).await?;
+        for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
+            let result = call.finish(apply_fill, rows_wanted, windows_max, termination, &self.control).await;
+            finished.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
+            self.control.charge(CALL_SETUP_NS).await?;
         }
-        self.control.hold(-held)?;
+        self.control.track_memory(-tracked_bytes)?;
         // OFFSET and LIMIT apply to each call's rows before the join adds nulls. A streamed call continues
         // its running count instead, and regrouped series are limited after they are combined.
         let is_streamed = matches!(
             self.plan.calls.as_slice(),
-            [CallPlan { node: CallNode::Transform { from: CallInput::Column(_), .. }, .. }]
+            [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]
         );
-        if !is_streamed && !self.plan.is_gathered() {
+        if !is_streamed && !self.plan.is_regrouped() {
             for points in &mut finished {
-                points.keep(regroup::page(self.plan, points.times.len()));
+                points.retain_range(regroup::limit_range(self.plan, points.times.len()));
             }
         }
         let mut aux = Vec::new();
@@ -297,15 +304,16 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
-            join(finished, &mut self.endings, self.plan.ascending, self.plan.fill, &self.control).await?;
+            join(finished, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.control)
+                .await?;
         columns.extend(aux);
         if self.plan.fill == Fill::Previous {
             columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();
         }
-        if is_streamed && !self.plan.is_gathered() {
+        if is_streamed && !self.plan.is_regrouped() {
             self.emit(times, columns).await?;
         } else {
-            self.hand_on(times, columns).await?;
+            self.emit_unlimited(times, columns).await?;
         }
         self.group = None;
         Ok(())
@@ -316,53 +324,58 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let Some(group) = &mut self.group else { return Ok(()) };
         let skip = (times.len() as u64).min(group.offset_left) as usize;
         group.offset_left -= skip as u64;
-        let keep = match group.limit_left {
+        let count = match group.limit_left {
             None => times.len() - skip,
             Some(left) => (times.len() - skip).min(usize::try_from(left).unwrap_or(usize::MAX)),
         };
         if let Some(left) = &mut group.limit_left {
-            *left -= keep as u64;
+            *left -= count as u64;
         }
-        if keep == 0 {
+        if count == 0 {
             return Ok(());
         }
-        if keep < times.len() {
-            self.control.spent(CELL_NS * columns.len() as u64).await?;
-            times = times[skip..skip + keep].to_vec();
-            columns = columns.iter().map(|column| rows::slice(column, skip..skip + keep)).collect();
+        if count < times.len() {
+            self.control.charge(CELL_NS * columns.len() as u64).await?;
+            times = times[skip..skip + count].to_vec();
+            columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
         }
-        self.hand_on(times, columns).await
+        self.emit_unlimited(times, columns).await
     }
 
     /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
     /// applied here.
-    async fn hand_on(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
+    async fn emit_unlimited(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
         let Some(series) = self.group.as_ref().map(|group| group.series.clone()) else { return Ok(()) };
         if times.is_empty() {
             return Ok(());
         }
-        if self.plan.is_gathered() {
-            if !self.gathered.continues(self.plan, &series) {
-                self.flush_gathered().await?;
+        if self.plan.is_regrouped() {
+            if !self.regrouper.continues(self.plan, &series) {
+                self.flush_regrouped().await?;
             }
-            let bytes = self.gathered.push(&series, times, columns);
-            return self.control.hold(bytes as i64);
+            let bytes = self.regrouper.push(&series, times, columns);
+            return self.control.track_memory(bytes as i64);
         }
-        let piece_rows = (PIECE_CELLS / (self.plan.outputs.len() + 1)).clamp(1, PIECE_ROWS);
-        if times.len() <= piece_rows {
-            return self.put_out(&series, times, columns).await;
+        let chunk_rows = (CHUNK_CELLS / (self.plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS);
+        if times.len() <= chunk_rows {
+            return self.queue_chunk(&series, times, columns).await;
         }
-        for start in (0..times.len()).step_by(piece_rows) {
-            let rows = start..(start + piece_rows).min(times.len());
-            let piece = columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
-            self.put_out(&series, times[rows].to_vec(), piece).await?;
+        for start in (0..times.len()).step_by(chunk_rows) {
+            let rows = start..(start + chunk_rows).min(times.len());
+            let chunk = columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
+            self.queue_chunk(&series, times[rows].to_vec(), chunk).await?;
         }
         Ok(())
     }
 
     /// Projects the calls' results to output columns and queues them as one chunk.
-    async fn put_out(&mut self, series: &Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
-        self.control.spent(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
+    async fn queue_chunk(
+        &mut self,
+        series: &Rc<SeriesId>,
+        times: Vec<i64>,
+        columns: Vec<Column>,
+    ) -> Result<()> {
+        self.control.charge(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
         let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
         let columns = project(self.plan, &tag, &times, columns);
         self.ready.push_back(RowBatch { series: series.clone(), times, columns });
@@ -370,21 +383,21 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 
     /// Queues the outer series that was combined from its inner series.
-    async fn flush_gathered(&mut self) -> Result<()> {
-        let gathered = std::mem::take(&mut self.gathered);
-        let (held, ordering) = (gathered.bytes() as i64, gathered.ordering_bytes() as i64);
-        self.control.hold(ordering)?;
+    async fn flush_regrouped(&mut self) -> Result<()> {
+        let regrouper = std::mem::take(&mut self.regrouper);
+        let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);
+        self.control.track_memory(sort_bytes)?;
         let limits = self.control.limits();
         let rows_max = limits.windows_max();
-        let finished = gathered.finish(self.plan, rows_max, &self.control).await;
-        self.control.hold(-held - ordering)?;
-        self.ready.extend(finished.map_err(|error| too_many_windows(error, rows_max, &limits))?);
+        let finished = regrouper.finish(self.plan, rows_max, &self.control).await;
+        self.control.track_memory(-buffered_bytes - sort_bytes)?;
+        self.ready.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
         Ok(())
     }
 }
 
 /// Converts a bucket limit error to a memory error if the memory budget determined the limit.
-fn too_many_windows(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
+fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
         QueryError::BucketsMax { wanted, max } if max == windows_max && max != limits.buckets_max => {
             QueryError::Memory { wanted: wanted.saturating_mul(FILLED_BYTES), max: limits.budget_bytes }
@@ -405,7 +418,7 @@ fn carry_forward(column: &Column, previous: &mut Option<Value>) -> Column {
 }
 
 /// Returns a string column with nulls replaced by empty strings.
-fn present_text(column: &Column) -> Column {
+fn nulls_to_empty_strings(column: &Column) -> Column {
     let mut out = Column::empty(FieldType::String);
     if let ColumnData::String(values) = &mut out.data {
         (0..column.len()).for_each(|row| values.push(rows::text(column, row).unwrap_or_default()));
@@ -423,8 +436,8 @@ pub fn project<'a>(
 ) -> Vec<Column> {
     let calls = plan.calls.len();
     let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
-    for (output, made) in plan.outputs.iter().zip(&mut outputs) {
-        *made = match output {
+    for (output, slot) in plan.outputs.iter().zip(&mut outputs) {
+        *slot = match output {
             Output::Computed(expr) => Some(expr.evaluate(times, &columns)),
             Output::Dimension(at) => {
                 let mut column = Column::empty(FieldType::String);
@@ -433,7 +446,7 @@ pub fn project<'a>(
                 }
                 Some(column)
             }
-            Output::Tag(at) => Some(present_text(&columns[calls + *at])),
+            Output::Tag(at) => Some(nulls_to_empty_strings(&columns[calls + *at])),
             Output::Absent => Some(rows::absent(None, times.len())),
             Output::Call(_) | Output::Aux(_) => None,
         };

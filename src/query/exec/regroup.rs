@@ -19,7 +19,7 @@ use tidemark_influxql::ast::Fill;
 use crate::control::Control;
 use crate::error::{QueryError, Result};
 use crate::exec::project;
-use crate::functions::fill::{between, fill_value_or_zero};
+use crate::functions::fill::{fill_value_or_zero, interpolate};
 use crate::plan::{CallNode, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::window::MIN_TIME;
@@ -29,7 +29,7 @@ const STEP_ROWS: usize = 1024;
 /// Estimated cost of one cell, in nanoseconds.
 const CELL_NS: u64 = 20;
 /// Estimated cost of merging one row, in nanoseconds.
-const ORDERED_NS: u64 = 60;
+const MERGE_ROW_NS: u64 = 60;
 
 /// Rows of one inner series. The call results precede the auxiliary columns.
 struct Part {
@@ -46,7 +46,7 @@ impl Part {
 
 /// Buffers the rows of one outer series.
 #[derive(Default)]
-pub struct Gathered {
+pub struct Regrouper {
     parts: Vec<Part>,
     bytes: u64,
 }
@@ -66,7 +66,7 @@ impl Slot {
     }
 }
 
-impl Gathered {
+impl Regrouper {
     /// Returns whether `series` belongs to the buffered outer series.
     pub fn continues(&self, plan: &Plan, series: &SeriesId) -> bool {
         self.parts.first().is_none_or(|first| {
@@ -103,8 +103,8 @@ impl Gathered {
             if let Some(fill) = pending_fill(plan) {
                 sequence = self.filled(&sequence, plan, fill, rows_max, control).await?;
             }
-            sequence = self.paged(sequence, plan);
-            sequence.truncate(usize::try_from(plan.gathered_rows_max).unwrap_or(usize::MAX));
+            sequence = self.apply_limit(sequence, plan);
+            sequence.truncate(usize::try_from(plan.regrouped_rows_max).unwrap_or(usize::MAX));
         }
         let (times, columns) = self.rows(&sequence, control).await?;
         if times.is_empty() {
@@ -119,27 +119,28 @@ impl Gathered {
     }
 
     /// Applies OFFSET and LIMIT, which restart whenever the inner tags change.
-    fn paged(&self, sequence: Vec<Slot>, plan: &Plan) -> Vec<Slot> {
+    fn apply_limit(&self, sequence: Vec<Slot>, plan: &Plan) -> Vec<Slot> {
         if plan.offset == 0 && plan.limit == 0 {
             return sequence;
         }
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         let mut at = 0;
         while at < sequence.len() {
             let part = sequence[at].part();
-            let end = at + sequence[at..].iter().take_while(|slot| self.is_same(slot.part(), part)).count();
-            kept.extend_from_slice(&sequence[at..end][page(plan, end - at)]);
+            let end =
+                at + sequence[at..].iter().take_while(|slot| self.is_same_series(slot.part(), part)).count();
+            retained.extend_from_slice(&sequence[at..end][limit_range(plan, end - at)]);
             at = end;
         }
-        kept
+        retained
     }
 
-    fn is_same(&self, a: usize, b: usize) -> bool {
+    fn is_same_series(&self, a: usize, b: usize) -> bool {
         a == b || self.parts[a].series == self.parts[b].series
     }
 
     /// Returns the additional memory needed to sort the rows, in bytes.
-    pub fn ordering_bytes(&self) -> u64 {
+    pub fn sort_bytes(&self) -> u64 {
         let rows: u64 = self.parts.iter().map(|part| part.times.len() as u64).sum();
         rows * (size_of::<Slot>() + size_of::<(i64, usize)>()) as u64
     }
@@ -168,7 +169,7 @@ impl Gathered {
                 let before = keyed.len();
                 keyed.extend(times.iter().enumerate().map(|(row, time)| (key(*time), before + row)));
                 is_ordered &= keyed[before.saturating_sub(1)..].is_sorted();
-                control.spent(times.len() as u64 * CELL_NS).await?;
+                control.charge(times.len() as u64 * CELL_NS).await?;
             }
             // Rows are already sorted, except for the few calls that return their own timestamps.
             if !is_ordered {
@@ -190,7 +191,7 @@ impl Gathered {
                 None => _ = PeekMut::pop(head),
             }
             if sequence.len().is_multiple_of(STEP_ROWS) {
-                control.spent(STEP_ROWS as u64 * ORDERED_NS).await?;
+                control.charge(STEP_ROWS as u64 * MERGE_ROW_NS).await?;
             }
         }
         Ok(sequence)
@@ -235,26 +236,28 @@ impl Gathered {
         let mut previous: Option<(i64, Option<Value>)> = None;
         let mut at = 0;
         let mut steps = 0;
-        while (out.len() as u64) < plan.gathered_rows_max {
+        while (out.len() as u64) < plan.regrouped_rows_max {
             steps += 1;
             if steps % STEP_ROWS == 0 {
-                control.spent((STEP_ROWS as u64) * CELL_NS).await?;
+                control.charge((STEP_ROWS as u64) * CELL_NS).await?;
             }
             let next = sequence.get(at).map(row_of);
-            let mut here = next.filter(|next| self.is_same(next.0, part));
-            if here.is_none() {
+            let mut current = next.filter(|next| self.is_same_series(next.0, part));
+            if current.is_none() {
                 let is_inside = if ascending { expected <= end } else { expected >= end && end != MIN_TIME };
                 if !is_inside {
                     let Some(next) = next else { break };
                     (part, expected, previous) = (next.0, begin_at(next.1), None);
                     offset = windows.zone_offset(expected);
-                    here = Some(next);
+                    current = Some(next);
                 }
             }
-            match here {
-                Some((held, time, row)) if if ascending { time <= expected } else { time >= expected } => {
-                    out.push(Slot::Row { part: held, row });
-                    previous = Some((time, self.parts[held].columns[0].get(row)));
+            match current {
+                Some((row_part, time, row))
+                    if if ascending { time <= expected } else { time >= expected } =>
+                {
+                    out.push(Slot::Row { part: row_part, row });
+                    previous = Some((time, self.parts[row_part].columns[0].get(row)));
                     at += 1;
                 }
                 _ => {
@@ -265,10 +268,14 @@ impl Gathered {
                         Fill::Null | Fill::None => None,
                         Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(fill, field_type),
                         Fill::Previous => previous.as_ref().and_then(|(_, value)| value.clone()),
-                        Fill::Linear => match (&previous, here) {
-                            (Some((before, Some(left))), Some((held, after, row))) => {
-                                self.parts[held].columns[0].get(row).and_then(|right| {
-                                    between(expected / every, (before / every, left), (after / every, &right))
+                        Fill::Linear => match (&previous, current) {
+                            (Some((before, Some(left))), Some((row_part, after, row))) => {
+                                self.parts[row_part].columns[0].get(row).and_then(|right| {
+                                    interpolate(
+                                        expected / every,
+                                        (before / every, left),
+                                        (after / every, &right),
+                                    )
                                 })
                             }
                             _ => None,
@@ -298,7 +305,7 @@ impl Gathered {
         let mut times = Vec::with_capacity(sequence.len());
         for slot in sequence {
             if times.len() % STEP_ROWS == STEP_ROWS - 1 {
-                control.spent((STEP_ROWS * (columns.len() + 1)) as u64 * CELL_NS).await?;
+                control.charge((STEP_ROWS * (columns.len() + 1)) as u64 * CELL_NS).await?;
             }
             match slot {
                 Slot::Row { part, row } => {
@@ -323,7 +330,7 @@ impl Gathered {
 /// one.
 pub fn pending_fill(plan: &Plan) -> Option<Fill> {
     match plan.calls.as_slice() {
-        [call] if plan.is_gathered() => match &call.node {
+        [call] if plan.is_regrouped() => match &call.node {
             CallNode::Reduce { fill, .. } => *fill,
             _ => None,
         },
@@ -332,9 +339,9 @@ pub fn pending_fill(plan: &Plan) -> Option<Fill> {
 }
 
 /// Returns the range that OFFSET and LIMIT select from `length` rows.
-pub fn page(plan: &Plan, length: usize) -> Range<usize> {
+pub fn limit_range(plan: &Plan, length: usize) -> Range<usize> {
     let length = length as u64;
     let skip = plan.offset.min(length);
-    let keep = if plan.limit == 0 { length - skip } else { plan.limit.min(length - skip) };
-    skip as usize..(skip + keep) as usize
+    let count = if plan.limit == 0 { length - skip } else { plan.limit.min(length - skip) };
+    skip as usize..(skip + count) as usize
 }

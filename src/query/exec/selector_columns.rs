@@ -11,9 +11,9 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanRequest};
 
-use super::call_streams::Way;
-use super::merge::{Merged, MergedScan};
-use super::series_limit::{Chosen, TagSets};
+use super::call_streams::ReadMode;
+use super::merge::{MergedChunk, MergedScan};
+use super::series_limit::{TagSetSelection, TagSets};
 use crate::control::Control;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
@@ -31,9 +31,9 @@ const PARTS_MAX: usize = 8;
 const TAG_SETS_MAX: usize = 10_000;
 
 /// Returns the optimized read mode if the plan is a single selector with auxiliary columns.
-pub fn way(plan: &Plan) -> Option<Way> {
+pub fn read_mode(plan: &Plan) -> Option<ReadMode> {
     let [call] = plan.calls.as_slice() else { return None };
-    let CallNode::Reduce { function, from: CallInput::Column(column), windows, .. } = &call.node else {
+    let CallNode::Reduce { function, input: CallInput::Column(column), windows, .. } = &call.node else {
         return None;
     };
     let kind = match function {
@@ -43,22 +43,22 @@ pub fn way(plan: &Plan) -> Option<Way> {
         Reduce::Max => PartialKind::Max,
         _ => return None,
     };
-    let is_whole = windows.interval.is_none() && (windows.start, windows.end) == plan.read;
+    let is_single_window = windows.interval.is_none() && (windows.start, windows.end) == plan.read_range;
     let has_slimit = plan.slimit > 0 || plan.soffset > 0;
-    if plan.aux.is_empty() || !is_whole || has_slimit || plan.inputs[*column].kind == Type::Tag {
+    if plan.aux.is_empty() || !is_single_window || has_slimit || plan.inputs[*column].kind == Type::Tag {
         return None;
     }
     // If several sources return the same series, the merge order depends on all of their rows.
     let mut names: HashSet<&[u8]> = HashSet::new();
-    let is_alone = plan.sources.iter().all(|source| match source {
-        PlannedSource::Measurement(scan) => names.insert(&scan.at.schema.measurement),
+    let has_distinct_sources = plan.sources.iter().all(|source| match source {
+        PlannedSource::Measurement(scan) => names.insert(&scan.measurement.schema.measurement),
         PlannedSource::Subquery(_) => false,
     });
-    is_alone.then_some(Way::Selected { column: *column, kind })
+    has_distinct_sources.then_some(ReadMode::Selected { column: *column, kind })
 }
 
 /// Splits `request`, which covers all rows, into requests that cover the selected points.
-pub async fn parts<D: DataSource>(
+pub async fn split_request<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,
@@ -67,32 +67,32 @@ pub async fn parts<D: DataSource>(
     (column, kind): (usize, PartialKind),
 ) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
     let Some(position) = scan.positions[column] else { return Ok(Vec::new()) };
-    let question = ScanRequest {
+    let probe = ScanRequest {
         columns: vec![request.columns[position].clone()],
         output: ScanOutput::Partials { window: None, calls: vec![PartialCall { column: 0, kind }] },
         ..request.clone()
     };
-    let streams = source.scan(&scan.at.place, &question).await?;
+    let streams = source.scan(&scan.measurement.policy, &probe).await?;
     let mut points = MergedScan::new(streams, request.descending, vec![kind]);
     let mut by_time: BTreeMap<i64, TagSets> = BTreeMap::new();
     let (mut first, mut last, mut count) = (i64::MAX, i64::MIN, 0);
-    while let Some(found) = points.next().await? {
-        let Merged::Partials { group, partials, .. } = found else { continue };
+    while let Some(chunk) = points.next().await? {
+        let MergedChunk::Partials { group, partials, .. } = chunk else { continue };
         let Some(&time) = partials.first().and_then(|partial| partial.times.first()) else { continue };
         (first, last, count) = (first.min(time), last.max(time), count + 1);
         if count <= TAG_SETS_MAX {
             by_time.entry(time).or_default().insert(group.values);
         }
     }
-    control.scanned(points.peak_bytes());
+    control.record_scan_peak(points.peak_bytes());
     Ok(match count {
         0 => Vec::new(),
         count if count > TAG_SETS_MAX => {
             vec![(ScanRequest { time: time_range(first, last), ..request.clone() }, None)]
         }
         _ => {
-            let chosen = joined(by_time).into_iter().map(|((first, last), tag_sets)| {
-                let chosen = Chosen { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
+            let chosen = coalesce_times(by_time).into_iter().map(|((first, last), tag_sets)| {
+                let chosen = TagSetSelection { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
                 (chosen.narrowed(request, plan), Some(chosen.tag_sets))
             });
             chosen.collect()
@@ -102,7 +102,7 @@ pub async fn parts<D: DataSource>(
 
 /// Groups timestamps into ranges with their tag sets. Each timestamp gets its own range, unless there are too
 /// many; then the ranges are split at the widest gaps.
-fn joined(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
+fn coalesce_times(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
     let parts_max = if by_time.len() <= TIMES_MAX { TIMES_MAX } else { PARTS_MAX };
     let times: Vec<i64> = by_time.keys().copied().collect();
     let mut gaps: Vec<(u64, i64)> =
@@ -112,9 +112,9 @@ fn joined(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
     let mut parts: Vec<((i64, i64), TagSets)> = Vec::new();
     for (time, tag_sets) in by_time {
         match parts.last_mut().filter(|_| !starts.contains(&time)) {
-            Some((range, held)) => {
+            Some((range, range_tag_sets)) => {
                 range.1 = time;
-                held.extend(tag_sets);
+                range_tag_sets.extend(tag_sets);
             }
             None => parts.push(((time, time), tag_sets)),
         }
@@ -127,16 +127,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_times_are_read_alone_and_many_in_parts_around_the_widest_gaps() {
+    fn many_timestamps_are_split_at_the_widest_gaps() {
         let host = |at: i64| vec![at.to_string().into_bytes()];
         let by_time = |times: &mut dyn Iterator<Item = i64>| {
             times.map(|at| (at, TagSets::from([host(at)]))).collect::<BTreeMap<_, _>>()
         };
-        let few = joined(by_time(&mut [5, 6, 1_000].into_iter()));
+        let few = coalesce_times(by_time(&mut [5, 6, 1_000].into_iter()));
         let ranges: Vec<_> = few.iter().map(|(range, sets)| (*range, sets.len())).collect();
         assert_eq!(ranges, [((5, 5), 1), ((6, 6), 1), ((1_000, 1_000), 1)]);
         // A thousand active hosts, and one that stopped reporting long ago.
-        let many = joined(by_time(&mut [7].into_iter().chain(1_000_000..1_001_000)));
+        let many = coalesce_times(by_time(&mut [7].into_iter().chain(1_000_000..1_001_000)));
         assert_eq!(many.len(), PARTS_MAX);
         assert_eq!(many[0], ((7, 7), TagSets::from([host(7)])));
         assert_eq!(many.iter().map(|(_, sets)| sets.len()).sum::<usize>(), 1_001);

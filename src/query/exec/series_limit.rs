@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tidemark_engine::model::{TagFilter, TagNames, TimeRange};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanRequest, SeriesOrder};
-use tidemark_engine::scan::top_series::tag_set_place;
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::scan::request::{
+    ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
+};
+use tidemark_engine::scan::top_series::tag_set_sort_key;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 use crate::control::Limits;
 use crate::error::{QueryError, Result};
@@ -19,54 +21,56 @@ use crate::plan::rewrite::time_range;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
 use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
-use crate::source::merge_schema::merge_catalogs;
+use crate::source::merge_schema::merge_schema_replies;
 
 /// Maximum number of tag sets that are pushed down as a filter. The cores compare every series with each of
 /// them.
-const FILTERED_MAX: usize = 64;
+const PUSHDOWN_TAG_SETS_MAX: usize = 64;
 
 /// A set of tag sets, each given as the values of the GROUP BY dimensions.
 pub type TagSets = BTreeSet<Vec<Vec<u8>>>;
 
 /// The tag sets to read in a time range. For SLIMIT, the range spans consecutive shard groups with the same
 /// selection.
-pub struct Chosen {
+pub struct TagSetSelection {
     pub time: TimeRange,
     /// Values of the outermost query's dimensions.
     pub tag_sets: Rc<TagSets>,
 }
 
-impl Chosen {
+impl TagSetSelection {
     /// Restricts `request` to this selection.
     pub fn narrowed(&self, request: &ScanRequest, plan: &Plan) -> ScanRequest {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
-        if self.tag_sets.len() > FILTERED_MAX || plan.dimensions.is_empty() {
+        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || plan.dimensions.is_empty() {
             return narrowed;
         }
-        let is = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {
+        let equals = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {
             name: name.clone().into_bytes(),
             value: value.clone(),
         };
-        let sets =
-            self.tag_sets.iter().map(|set| TagFilter::And(plan.dimensions.iter().zip(set).map(is).collect()));
-        let among = TagFilter::Or(sets.collect());
+        let sets = self
+            .tag_sets
+            .iter()
+            .map(|set| TagFilter::And(plan.dimensions.iter().zip(set).map(equals).collect()));
+        let any_tag_set = TagFilter::Or(sets.collect());
         narrowed.series = Some(match narrowed.series.take() {
-            Some(filter) => TagFilter::And(vec![filter, among]),
-            None => among,
+            Some(filter) => TagFilter::And(vec![filter, any_tag_set]),
+            None => any_tag_set,
         });
         narrowed
     }
 }
 
 /// Applies SLIMIT and SOFFSET to each shard group. Omits groups in which no tag set is selected.
-pub async fn choose<D: DataSource>(
+pub async fn select_tag_sets<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,
     budget_bytes: u64,
-) -> Result<Vec<Chosen>> {
+) -> Result<Vec<TagSetSelection>> {
     if plan.slimit == 0 {
         return Ok(Vec::new());
     }
@@ -74,28 +78,30 @@ pub async fn choose<D: DataSource>(
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
     let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
     // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
-    let first = CatalogKind::FirstSeries { order, rows: scan.rows.clone() };
+    let first = SchemaQueryKind::TopSeries { order, rows: scan.rows.clone() };
     let count_max = plan.soffset.saturating_add(plan.slimit);
-    let mut chosen: Vec<Chosen> = Vec::new();
-    for time in source.group_ranges(&scan.at.place, time_range(plan.read.0, plan.read.1)) {
-        let keys = keys_of(source, scan, time, first.clone(), count_max, budget_bytes).await?;
-        let mut found: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
+    let mut selections: Vec<TagSetSelection> = Vec::new();
+    for time in
+        source.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
+    {
+        let keys = fetch_series_keys(source, scan, time, first.clone(), count_max, budget_bytes).await?;
+        let mut sorted_tag_sets: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
         for key in &keys {
             let values = names.values(key);
-            found.entry(tag_set_place(dimensions, &values)).or_insert(values);
+            sorted_tag_sets.entry(tag_set_sort_key(dimensions, &values)).or_insert(values);
         }
         let skip = usize::try_from(plan.soffset).unwrap_or(usize::MAX);
-        let keep = usize::try_from(plan.slimit).unwrap_or(usize::MAX);
-        let tag_sets: TagSets = found.into_values().skip(skip).take(keep).collect();
+        let count = usize::try_from(plan.slimit).unwrap_or(usize::MAX);
+        let tag_sets: TagSets = sorted_tag_sets.into_values().skip(skip).take(count).collect();
         if tag_sets.is_empty() {
             continue;
         }
-        match chosen.last_mut() {
+        match selections.last_mut() {
             Some(last) if *last.tag_sets == tag_sets => last.time.end = time.end,
-            _ => chosen.push(Chosen { time, tag_sets: Rc::new(tag_sets) }),
+            _ => selections.push(TagSetSelection { time, tag_sets: Rc::new(tag_sets) }),
         }
     }
-    Ok(chosen)
+    Ok(selections)
 }
 
 /// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
@@ -106,29 +112,34 @@ pub async fn series_keys<D: DataSource>(
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
-    keys_of(source, scan, time, CatalogKind::Series, limit, budget_bytes).await
+    fetch_series_keys(source, scan, time, SchemaQueryKind::Series, limit, budget_bytes).await
 }
 
-async fn keys_of<D: DataSource>(
+async fn fetch_series_keys<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     time: TimeRange,
-    what: CatalogKind,
+    what: SchemaQueryKind,
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
-    let request = CatalogRequest {
+    let request = SchemaQuery {
         shards: Vec::new(),
-        measurements: Some(vec![scan.at.schema.measurement.clone()]),
+        measurements: Some(vec![scan.measurement.schema.measurement.clone()]),
         time,
         series: scan.series.clone(),
-        what,
+        kind: what,
         limit,
         budget_bytes,
     };
-    match merge_catalogs(source.catalog(&scan.at.place, &request).await?, &Pace::new()).await {
+    match merge_schema_replies(
+        source.query_schema(&scan.measurement.policy, &request).await?,
+        &YieldBudget::new(),
+    )
+    .await
+    {
         None => Ok(Vec::new()),
-        Some(CatalogReply::Series(keys)) => Ok(keys),
+        Some(SchemaQueryReply::Series(keys)) => Ok(keys),
         Some(_) => Err(QueryError::statement("BUG: unexpected response type for a series key request")),
     }
 }
@@ -145,7 +156,9 @@ pub async fn check_series<D: DataSource>(
     if max == 0 {
         return Ok(());
     }
-    for time in source.group_ranges(&scan.at.place, time_range(plan.read.0, plan.read.1)) {
+    for time in
+        source.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
+    {
         let keys = series_keys(source, scan, time, max.saturating_add(1), limits.budget_bytes).await?;
         if keys.len() as u64 > max {
             return Err(QueryError::SeriesMax { wanted: max.saturating_add(1), max });
@@ -165,53 +178,55 @@ pub struct RowCap {
     series: Option<Rc<SeriesId>>,
     /// The current shard group's range. `seen` counts the values in it.
     range: Option<TimeRange>,
-    met: u64,
+    seen: u64,
 }
 
 impl RowCap {
     /// Returns `None` if the plan needs no cap.
-    pub fn of<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
+    pub fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
         let [call] = plan.calls.as_slice() else { return None };
-        let CallNode::Reduce { function, from: CallInput::Column(column), per, .. } = &call.node else {
+        let CallNode::Reduce { function, input: CallInput::Column(column), group_by: per, .. } = &call.node
+        else {
             return None;
         };
-        let is_cut = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && per.is_empty();
-        if !is_cut || (plan.limit == 0 && plan.offset == 0) {
+        let is_capped = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && per.is_empty();
+        if !is_capped || (plan.limit == 0 && plan.offset == 0) {
             return None;
         }
         Some(Self {
             column: *column,
             rows_max: plan.limit.saturating_add(plan.offset).saturating_add(1),
-            ranges: source.group_ranges(&scan.at.place, time_range(plan.read.0, plan.read.1)),
+            ranges: source
+                .group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1)),
             series: None,
             range: None,
-            met: 0,
+            seen: 0,
         })
     }
 
     /// Removes the rows that exceed the cap.
-    pub fn cut(&mut self, batch: &mut RowBatch) {
+    pub fn apply(&mut self, batch: &mut RowBatch) {
         if self.series.as_ref() != Some(&batch.series) {
             self.series = Some(batch.series.clone());
-            (self.range, self.met) = (None, 0);
+            (self.range, self.seen) = (None, 0);
         }
-        let mut kept = Vec::with_capacity(batch.times.len());
+        let mut retained = Vec::with_capacity(batch.times.len());
         for (row, &time) in batch.times.iter().enumerate() {
             if self.range.is_none_or(|range| !range.contains(time)) {
                 let at = self.ranges.partition_point(|range| range.end <= time);
                 self.range = self.ranges.get(at).copied();
-                self.met = 0;
+                self.seen = 0;
             }
             if batch.columns[self.column].is_present(row) {
-                self.met += 1;
-                if self.met <= self.rows_max {
-                    kept.push(row);
+                self.seen += 1;
+                if self.seen <= self.rows_max {
+                    retained.push(row);
                 }
             }
         }
-        if kept.len() < batch.times.len() {
-            batch.times = kept.iter().map(|row| batch.times[*row]).collect();
-            batch.columns = batch.columns.iter().map(|column| crate::rows::take(column, &kept)).collect();
+        if retained.len() < batch.times.len() {
+            batch.times = retained.iter().map(|row| batch.times[*row]).collect();
+            batch.columns = batch.columns.iter().map(|column| crate::rows::take(column, &retained)).collect();
         }
     }
 }

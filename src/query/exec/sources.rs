@@ -14,9 +14,9 @@ use tidemark_engine::scan::filter::selected_rows;
 use tidemark_engine::scan::request::{PartialCall, PartialColumn, ScanGroup, ScanOutput, ScanRequest};
 use tidemark_influxql::ast::Fill;
 
-use super::call_streams::Way;
-use super::first_last::Edges;
-use super::merge::{Merged, MergedScan};
+use super::call_streams::ReadMode;
+use super::first_last::FirstLastResolver;
+use super::merge::{MergedChunk, MergedScan};
 use super::series_limit::{self, RowCap};
 use super::{go_heap, selector_columns};
 use crate::control::Control;
@@ -30,57 +30,57 @@ use crate::source::DataSource;
 use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
-const MERGED_NS: u64 = 100;
+const MERGE_ROW_NS: u64 = 100;
 /// Estimated cost per input column of a batch, in nanoseconds.
 const INPUT_NS: u64 = 200;
 /// Estimated cost of closing an unfinished source, in nanoseconds.
-const LET_GO_NS: u64 = 6_000;
+const CLOSE_NS: u64 = 6_000;
 
 /// Merges all sources of one SELECT.
-pub struct Legs<'a, D: DataSource> {
+pub struct SourceMerger<'a, D: DataSource> {
     plan: &'a Plan,
     source: &'a D,
     control: Control,
-    legs: VecDeque<Leg<'a, D>>,
+    streams: VecDeque<SourceStream<'a, D>>,
     /// True if several sources may return the same series, which requires a row-by-row merge.
     interleaved: bool,
     /// A heap of the indexes of streams that have rows. `None` until the first read.
-    waiting: Option<Vec<usize>>,
+    pending: Option<Vec<usize>>,
 }
 
-impl<'a, D: DataSource> Legs<'a, D> {
-    pub fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64, way: Way) -> Self {
-        let mut legs: Vec<Leg<'a, D>> = Vec::with_capacity(plan.sources.len());
+impl<'a, D: DataSource> SourceMerger<'a, D> {
+    pub fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
+        let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
         let planned = if plan.is_null { &[][..] } else { &plan.sources[..] };
         for planned in planned {
-            let reading = match planned {
+            let state = match planned {
                 PlannedSource::Measurement(scan) => {
-                    interleaved |= !names.insert(&scan.at.schema.measurement);
-                    let cap = RowCap::of(plan, scan, source);
-                    let first = FirstWindows::of(plan).filter(|_| way == Way::Together);
-                    let Some(scan) = way.narrowed(plan, scan) else { continue };
-                    let edges = Edges::default();
-                    Reading::Scan { scan, way, merged: None, backwards: None, edges, cap, first }
+                    interleaved |= !names.insert(&scan.measurement.schema.measurement);
+                    let cap = RowCap::for_plan(plan, scan, source);
+                    let first = LimitPrefix::for_plan(plan).filter(|_| mode == ReadMode::Shared);
+                    let Some(scan) = mode.narrowed(plan, scan) else { continue };
+                    let first_last = FirstLastResolver::default();
+                    SourceState::Scan { scan, mode, merged: None, reversed: None, first_last, cap, first }
                 }
                 PlannedSource::Subquery(read) => {
                     interleaved |= plan.sources.len() > 1;
                     let stream = SelectStream::new(&read.plan, source, control.clone(), seed);
-                    Reading::Subquery { read, stream: Box::new(stream), current: None }
+                    SourceState::Subquery { read, stream: Box::new(stream), current: None }
                 }
             };
-            legs.push(Leg { reading, head: None, at: 0, ended: false });
+            streams.push(SourceStream { state, head: None, at: 0, ended: false });
         }
         // Series are ordered by measurement name.
-        legs.sort_by(|a, b| match (&a.reading, &b.reading) {
-            (Reading::Scan { scan: a, .. }, Reading::Scan { scan: b, .. }) => {
-                let by_name = a.at.schema.measurement.cmp(&b.at.schema.measurement);
+        streams.sort_by(|a, b| match (&a.state, &b.state) {
+            (SourceState::Scan { scan: a, .. }, SourceState::Scan { scan: b, .. }) => {
+                let by_name = a.measurement.schema.measurement.cmp(&b.measurement.schema.measurement);
                 if plan.ascending { by_name } else { by_name.reverse() }
             }
             _ => Ordering::Equal,
         });
-        Self { plan, source, control: control.clone(), legs: legs.into(), interleaved, waiting: None }
+        Self { plan, source, control: control.clone(), streams: streams.into(), interleaved, pending: None }
     }
 
     /// Returns whether another source may have rows of the current series.
@@ -89,101 +89,110 @@ impl<'a, D: DataSource> Legs<'a, D> {
     }
 
     /// Skips the remaining rows of the current source.
-    pub fn leave(&mut self) {
-        if let Some(leg) = self.legs.pop_front() {
-            leg.note_memory(&self.control);
+    pub fn skip_source(&mut self) {
+        if let Some(input) = self.streams.pop_front() {
+            input.record_peak_memory(&self.control);
         }
     }
 
     /// Closes all sources, yielding between them. No rows follow.
-    pub async fn let_go(&mut self) {
-        self.waiting = Some(Vec::new());
-        while let Some(leg) = self.legs.pop_front() {
-            drop(leg);
+    pub async fn close(&mut self) {
+        self.pending = Some(Vec::new());
+        while let Some(input) = self.streams.pop_front() {
+            drop(input);
             // Ignore cancellation, because the cleanup must finish.
-            let _ = self.control.spent(LET_GO_NS).await;
+            let _ = self.control.charge(CLOSE_NS).await;
         }
     }
 
     /// Returns the next batch.
-    pub async fn next(&mut self) -> Result<Option<InBatch>> {
+    pub async fn next(&mut self) -> Result<Option<InputBatch>> {
         if self.interleaved {
             return self.next_merged().await;
         }
-        while let Some(leg) = self.legs.front_mut() {
-            leg.fill(self.plan, self.source, &self.control).await?;
-            if let Some(batch) = leg.head.take() {
+        while let Some(input) = self.streams.front_mut() {
+            input.fill(self.plan, self.source, &self.control).await?;
+            if let Some(batch) = input.head.take() {
                 return Ok(Some(batch));
             }
-            self.legs.pop_front();
+            self.streams.pop_front();
         }
         Ok(None)
     }
 
     /// Returns the next run of rows that come from a single source.
-    async fn next_merged(&mut self) -> Result<Option<InBatch>> {
-        let Self { plan, source, control, legs, waiting, .. } = self;
-        let texts: &[usize] = if plan.calls.is_empty() { &plan.aux[..plan.own_aux] } else { &[] };
-        let waiting = match waiting {
-            Some(waiting) => waiting,
+    async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
+        let Self { plan, source, control, streams, pending, .. } = self;
+        let tie_columns: &[usize] = if plan.calls.is_empty() { &plan.aux[..plan.own_aux] } else { &[] };
+        let pending = match pending {
+            Some(pending) => pending,
             None => {
-                let mut found = Vec::new();
-                for (at, leg) in legs.iter_mut().enumerate() {
-                    leg.fill(plan, *source, control).await?;
-                    if leg.head.is_some() {
-                        found.push(at);
+                let mut non_empty = Vec::new();
+                for (at, input) in streams.iter_mut().enumerate() {
+                    input.fill(plan, *source, control).await?;
+                    if input.head.is_some() {
+                        non_empty.push(at);
                     }
                 }
-                go_heap::init(&mut found, &|a, b| precedes(&legs[*a], &legs[*b], plan.ascending, texts));
-                waiting.insert(found)
+                go_heap::init(&mut non_empty, &|a, b| {
+                    precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
+                });
+                pending.insert(non_empty)
             }
         };
-        let pop = |waiting: &mut Vec<usize>, legs: &VecDeque<Leg<'a, D>>| {
-            go_heap::pop(waiting, &|a, b| precedes(&legs[*a], &legs[*b], plan.ascending, texts))
+        let pop = |pending: &mut Vec<usize>, streams: &VecDeque<SourceStream<'a, D>>| {
+            go_heap::pop(pending, &|a, b| precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns))
         };
-        let Some(turn) = pop(waiting, legs) else { return Ok(None) };
-        let first = legs[turn].at;
+        let Some(current) = pop(pending, streams) else { return Ok(None) };
+        let first = streams[current].at;
         loop {
-            let leg = &mut legs[turn];
-            leg.at += 1;
-            let rows = leg.rows();
-            if leg.at >= rows {
-                control.spent(MERGED_NS * (rows - first) as u64).await?;
-                let mut head = leg.head.take();
-                leg.at = 0;
-                if let Some(InBatch::Rows(batch)) = &mut head
+            let input = &mut streams[current];
+            input.at += 1;
+            let rows = input.rows();
+            if input.at >= rows {
+                control.charge(MERGE_ROW_NS * (rows - first) as u64).await?;
+                let mut head = input.head.take();
+                input.at = 0;
+                if let Some(InputBatch::Rows(batch)) = &mut head
                     && first > 0
                 {
                     batch.slice(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
-                leg.fill(plan, *source, control).await?;
-                if leg.head.is_some() {
-                    go_heap::push(waiting, turn, &|a, b| {
-                        precedes(&legs[*a], &legs[*b], plan.ascending, texts)
+                input.fill(plan, *source, control).await?;
+                if input.head.is_some() {
+                    go_heap::push(pending, current, &|a, b| {
+                        precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
                     });
                 }
                 return Ok(head);
             }
-            go_heap::push(waiting, turn, &|a, b| precedes(&legs[*a], &legs[*b], plan.ascending, texts));
-            if waiting[0] != turn {
-                let (leg, end) = (&legs[turn], legs[turn].at);
-                control.spent(MERGED_NS * (end - first) as u64).await?;
-                let Some(InBatch::Rows(batch)) = &leg.head else { return Ok(None) };
-                return Ok(Some(InBatch::Rows(RowBatch {
+            go_heap::push(pending, current, &|a, b| {
+                precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
+            });
+            if pending[0] != current {
+                let (input, end) = (&streams[current], streams[current].at);
+                control.charge(MERGE_ROW_NS * (end - first) as u64).await?;
+                let Some(InputBatch::Rows(batch)) = &input.head else { return Ok(None) };
+                return Ok(Some(InputBatch::Rows(RowBatch {
                     series: batch.series.clone(),
                     times: batch.times[first..end].to_vec(),
                     columns: batch.columns.iter().map(|column| rows::slice(column, first..end)).collect(),
                 })));
             }
-            pop(waiting, legs);
+            pop(pending, streams);
         }
     }
 }
 
 /// Returns whether the next row of `a` sorts before that of `b`. Compares series, time, and then the
 /// auxiliary columns up to the first that is not a string.
-fn precedes<D: DataSource>(a: &Leg<'_, D>, b: &Leg<'_, D>, ascending: bool, texts: &[usize]) -> bool {
+fn precedes<D: DataSource>(
+    a: &SourceStream<'_, D>,
+    b: &SourceStream<'_, D>,
+    ascending: bool,
+    tie_columns: &[usize],
+) -> bool {
     let (Some(a_head), Some(b_head)) = (&a.head, &b.head) else { return false };
     let directed = |ordering: Ordering| if ascending { ordering } else { ordering.reverse() };
     let by_series = directed(a_head.series().cmp(b_head.series()));
@@ -193,7 +202,7 @@ fn precedes<D: DataSource>(a: &Leg<'_, D>, b: &Leg<'_, D>, ascending: bool, text
         Ordering::Greater => return false,
         Ordering::Equal => {}
     }
-    for &column in texts {
+    for &column in tie_columns {
         let (Some(a), Some(b)) = (a_head.text(column, a.at), b_head.text(column, b.at)) else { return false };
         match directed(a.cmp(b)) {
             Ordering::Less => return true,
@@ -205,25 +214,25 @@ fn precedes<D: DataSource>(a: &Leg<'_, D>, b: &Leg<'_, D>, ascending: bool, text
 }
 
 /// The read state of one source.
-struct Leg<'a, D: DataSource> {
-    reading: Reading<'a, D>,
-    head: Option<InBatch>,
+struct SourceStream<'a, D: DataSource> {
+    state: SourceState<'a, D>,
+    head: Option<InputBatch>,
     /// The next row of `head`, when sources are interleaved.
     at: usize,
     ended: bool,
 }
 
-enum Reading<'a, D: DataSource> {
+enum SourceState<'a, D: DataSource> {
     Scan {
         scan: Cow<'a, MeasurementScan>,
-        way: Way,
+        mode: ReadMode,
         merged: Option<MergedScan<D::Stream>>,
         /// Buffered `first` or `last` rows, if they were read against the query's direction.
-        backwards: Option<std::vec::IntoIter<Merged>>,
-        edges: Edges,
+        reversed: Option<std::vec::IntoIter<MergedChunk>>,
+        first_last: FirstLastResolver,
         cap: Option<RowCap>,
         /// A prefix of the time range that is tried first because it may satisfy the LIMIT.
-        first: Option<FirstWindows>,
+        first: Option<LimitPrefix>,
     },
     Subquery {
         read: &'a SubqueryRead,
@@ -234,7 +243,7 @@ enum Reading<'a, D: DataSource> {
 }
 
 /// A batch from a source: rows whose columns are the plan's inputs, or partial aggregates.
-pub enum InBatch {
+pub enum InputBatch {
     Rows(RowBatch),
     Partials {
         series: Rc<SeriesId>,
@@ -249,7 +258,7 @@ pub enum InBatch {
     },
 }
 
-impl InBatch {
+impl InputBatch {
     pub fn series(&self) -> &Rc<SeriesId> {
         match self {
             Self::Rows(batch) => &batch.series,
@@ -272,77 +281,77 @@ impl InBatch {
     }
 }
 
-impl<D: DataSource> Leg<'_, D> {
+impl<D: DataSource> SourceStream<'_, D> {
     /// Returns the number of rows in `head`, or 0 for partial aggregates, which are never split.
     fn rows(&self) -> usize {
         match &self.head {
-            Some(InBatch::Rows(batch)) => batch.times.len(),
+            Some(InputBatch::Rows(batch)) => batch.times.len(),
             _ => 0,
         }
     }
 
     /// Records the peak memory of a scan that is closed early.
-    fn note_memory(&self, control: &Control) {
-        if let Reading::Scan { merged: Some(open), .. } = &self.reading {
-            control.scanned(open.peak_bytes());
+    fn record_peak_memory(&self, control: &Control) {
+        if let SourceState::Scan { merged: Some(open), .. } = &self.state {
+            control.record_scan_peak(open.peak_bytes());
         }
     }
 
     /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
     async fn fill(&mut self, plan: &Plan, source: &D, control: &Control) -> Result<()> {
         while self.head.is_none() && !self.ended {
-            self.head = match &mut self.reading {
-                Reading::Scan { scan, way, merged, backwards, edges, cap, first } => {
+            self.head = match &mut self.state {
+                SourceState::Scan { scan, mode: way, merged, reversed, first_last: edges, cap, first } => {
                     if merged.is_none() {
-                        let read = first.as_ref().map_or(plan.read, |first| first.read);
+                        let read = first.as_ref().map_or(plan.read_range, |first| first.read);
                         *merged = Some(open(scan, plan, source, control, read, *way).await?);
                     }
                     let Some(open) = merged else { return Ok(()) };
-                    if backwards.is_none() && way.is_descending(plan) == plan.ascending {
-                        let mut found = Vec::new();
+                    if reversed.is_none() && way.is_descending(plan) == plan.ascending {
+                        let mut fetched = Vec::new();
                         while let Some(edge) = open.next().await? {
-                            found.push(edge);
+                            fetched.push(edge);
                         }
-                        found.reverse();
-                        *backwards = Some(found.into_iter());
+                        fetched.reverse();
+                        *reversed = Some(fetched.into_iter());
                     }
-                    let mut found = match backwards {
-                        Some(backwards) => backwards.next(),
+                    let mut fetched = match reversed {
+                        Some(reversed) => reversed.next(),
                         None => open.next().await?,
                     };
-                    if let Some(found) = &mut found {
-                        edges.settle(scan, plan, source, control, found).await?;
+                    if let Some(fetched) = &mut fetched {
+                        edges.resolve(scan, plan, source, control, fetched).await?;
                     }
                     if let Some(tried) = first.take()
-                        && !tried.is_enough(found.as_ref())
+                        && !tried.is_enough(fetched.as_ref())
                     {
                         // The prefix was not enough. Scan the whole range.
-                        control.scanned(open.peak_bytes());
+                        control.record_scan_peak(open.peak_bytes());
                         *merged = None;
                         continue;
                     }
-                    match found {
+                    match fetched {
                         None => {
-                            control.scanned(open.peak_bytes());
+                            control.record_scan_peak(open.peak_bytes());
                             self.ended = true;
                             *merged = None;
                             None
                         }
-                        Some(found) => {
-                            control.spent(INPUT_NS * plan.inputs.len() as u64).await?;
-                            let mut found = input_of_scan(scan, plan, found);
-                            if let (Some(cap), InBatch::Rows(batch)) = (cap, &mut found) {
-                                cap.cut(batch);
+                        Some(fetched) => {
+                            control.charge(INPUT_NS * plan.inputs.len() as u64).await?;
+                            let mut fetched = input_of_scan(scan, plan, fetched);
+                            if let (Some(cap), InputBatch::Rows(batch)) = (cap, &mut fetched) {
+                                cap.apply(batch);
                             }
-                            Some(found)
+                            Some(fetched)
                         }
                     }
                 }
-                Reading::Subquery { read, stream, current } => {
+                SourceState::Subquery { read, stream, current } => {
                     if let Some(prefix) = read.prefix
                         && let Some((series, _)) = current.take_if(|(_, rows_left)| *rows_left == 0)
                     {
-                        self.head = Some(InBatch::Truncated { series, windows: prefix.windows });
+                        self.head = Some(InputBatch::Truncated { series, windows: prefix.windows });
                         break;
                     }
                     let Some(mut batch) = stream.next().await? else {
@@ -358,7 +367,7 @@ impl<D: DataSource> Leg<'_, D> {
                         batch.slice(0..rows as usize);
                         *current = Some((batch.series.clone(), rows_left - rows));
                     }
-                    input_of_subquery(read, plan, batch).map(InBatch::Rows)
+                    input_of_subquery(read, plan, batch).map(InputBatch::Rows)
                 }
             };
         }
@@ -368,7 +377,7 @@ impl<D: DataSource> Leg<'_, D> {
 
 /// The leading windows that may satisfy a `LIMIT` on their own. Applies to a single series with partial
 /// aggregation, whose windows do not depend on later data.
-struct FirstWindows {
+struct LimitPrefix {
     /// Inclusive bounds.
     read: (i64, i64),
     /// The number of windows in which each call needs a value: all of them with `fill(none)`, otherwise one,
@@ -376,21 +385,21 @@ struct FirstWindows {
     windows_min: usize,
 }
 
-impl FirstWindows {
-    fn of(plan: &Plan) -> Option<Self> {
-        let (start, end) = plan.read;
-        let every = plan.windows.plain()?.every;
-        let has_reach = plan.windows.start == start && plan.windows.end == end;
+impl LimitPrefix {
+    fn for_plan(plan: &Plan) -> Option<Self> {
+        let (start, end) = plan.read_range;
+        let every = plan.windows.fixed_window()?.every;
+        let covers_read_range = plan.windows.start == start && plan.windows.end == end;
         // Nested calls drop windows, so they may need later ones.
-        let is_plain = plan
+        let has_no_nesting = plan
             .calls
             .iter()
-            .all(|call| matches!(call.node, CallNode::Reduce { from: CallInput::Column(_), .. }));
+            .all(|call| matches!(call.node, CallNode::Reduce { input: CallInput::Column(_), .. }));
         if plan.partials.is_none()
             || plan.limit == 0
             || !plan.dimensions.is_empty()
-            || !has_reach
-            || !is_plain
+            || !covers_read_range
+            || !has_no_nesting
         {
             return None;
         }
@@ -412,8 +421,8 @@ impl FirstWindows {
         Some(Self { read: read?, windows_min })
     }
 
-    fn is_enough(&self, found: Option<&Merged>) -> bool {
-        let Some(Merged::Partials { windows, partials, .. }) = found else { return false };
+    fn is_enough(&self, found: Option<&MergedChunk>) -> bool {
+        let Some(MergedChunk::Partials { windows, partials, .. }) = found else { return false };
         partials.iter().all(|partial| {
             let values = partial.values.present.as_ref().map_or(windows.len(), |present| present.count());
             values >= self.windows_min
@@ -428,14 +437,14 @@ pub async fn open<D: DataSource>(
     source: &D,
     control: &Control,
     read: (i64, i64),
-    way: Way,
+    mode: ReadMode,
 ) -> Result<MergedScan<D::Stream>> {
     let limits = control.limits();
-    let tie_order = way.tie_order(source, scan, plan, limits.budget_bytes).await?;
-    let descending = way.is_descending(plan);
-    let output = match plan.partials.as_ref().filter(|_| way == Way::Together) {
+    let tie_order = mode.tie_order(source, scan, plan, limits.budget_bytes).await?;
+    let descending = mode.is_descending(plan);
+    let output = match plan.partials.as_ref().filter(|_| mode == ReadMode::Shared) {
         Some(calls) => ScanOutput::Partials {
-            window: plan.windows.plain(),
+            window: plan.windows.fixed_window(),
             // Translate input indexes to scan column positions.
             calls: calls
                 .calls
@@ -447,9 +456,9 @@ pub async fn open<D: DataSource>(
                 .collect(),
         },
         None => ScanOutput::Rows {
-            ahead: tie_order.is_some(),
-            limit: match way {
-                Way::Edge { .. } => 1,
+            lookahead: tie_order.is_some(),
+            limit: match mode {
+                ReadMode::FirstLast { .. } => 1,
                 _ if plan.calls.is_empty() && plan.limit > 0 => plan.limit.saturating_add(plan.offset),
                 _ => 0,
             },
@@ -457,7 +466,7 @@ pub async fn open<D: DataSource>(
     };
     let request = ScanRequest {
         shards: Vec::new(),
-        measurement: scan.at.schema.measurement.clone(),
+        measurement: scan.measurement.schema.measurement.clone(),
         time: time_range(read.0, read.1),
         series: scan.series.clone(),
         rows: scan.rows.clone(),
@@ -470,39 +479,39 @@ pub async fn open<D: DataSource>(
     };
     series_limit::check_series(source, scan, plan, &limits).await?;
     let kinds = plan.partials.iter().flat_map(|partials| &partials.calls).map(|call| call.kind).collect();
-    let in_order = |merged: MergedScan<D::Stream>| match tie_order {
+    let with_tie_order = |merged: MergedScan<D::Stream>| match tie_order {
         Some(order) => merged.with_ties(order),
         None => merged,
     };
-    let parts = if let Way::Selected { column, kind } = way {
-        selector_columns::parts(source, scan, plan, control, &request, (column, kind)).await?
+    let parts = if let ReadMode::Selected { column, kind } = mode {
+        selector_columns::split_request(source, scan, plan, control, &request, (column, kind)).await?
     } else if plan.slimit == 0 && plan.soffset == 0 {
-        let streams = source.scan(&scan.at.place, &request).await?;
-        return Ok(in_order(MergedScan::new(streams, descending, kinds)));
+        let streams = source.scan(&scan.measurement.policy, &request).await?;
+        return Ok(with_tie_order(MergedScan::new(streams, descending, kinds)));
     } else {
-        let chosen = series_limit::choose(source, scan, plan, limits.budget_bytes).await?;
+        let chosen = series_limit::select_tag_sets(source, scan, plan, limits.budget_bytes).await?;
         chosen.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
     };
     let mut streams = Vec::new();
     for (request, tag_sets) in parts {
-        for stream in source.scan(&scan.at.place, &request).await? {
+        for stream in source.scan(&scan.measurement.policy, &request).await? {
             streams.push((stream, tag_sets.clone()));
         }
     }
-    let whole = plan.windows.interval.is_none().then_some(plan.read.0);
-    Ok(in_order(MergedScan::limited(streams, descending, kinds, whole)))
+    let single_window_start = plan.windows.interval.is_none().then_some(plan.read_range.0);
+    Ok(with_tie_order(MergedScan::limited(streams, descending, kinds, single_window_start)))
 }
 
 fn series_of(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
-    Rc::new(SeriesId { name: scan.at.schema.measurement.clone(), tags: group.values })
+    Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
 }
 
-fn input_of_scan(scan: &MeasurementScan, plan: &Plan, found: Merged) -> InBatch {
-    match found {
-        Merged::Partials { group, windows, partials } => {
-            InBatch::Partials { series: series_of(scan, group), windows, partials }
+fn input_of_scan(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> InputBatch {
+    match merged {
+        MergedChunk::Partials { group, windows, partials } => {
+            InputBatch::Partials { series: series_of(scan, group), windows, partials }
         }
-        Merged::Rows { group, times, columns } => {
+        MergedChunk::Rows { group, times, columns } => {
             let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
             let columns = scan
                 .positions
@@ -514,7 +523,7 @@ fn input_of_scan(scan: &MeasurementScan, plan: &Plan, found: Merged) -> InBatch 
                         .unwrap_or_else(|| rows::absent(input.kind.field_type(), times.len()))
                 })
                 .collect();
-            InBatch::Rows(RowBatch { series: series_of(scan, group), times, columns })
+            InputBatch::Rows(RowBatch { series: series_of(scan, group), times, columns })
         }
     }
 }
@@ -546,11 +555,11 @@ fn input_of_subquery(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> O
 
 /// Converts between numeric types. Any other type mismatch yields nulls.
 fn cast(column: &Column, kind: Type) -> Column {
-    let Some(wanted) = kind.field_type() else { return column.clone() };
-    if column.field_type() == wanted {
+    let Some(target) = kind.field_type() else { return column.clone() };
+    if column.field_type() == target {
         return column.clone();
     }
-    let data = match (&column.data, wanted) {
+    let data = match (&column.data, target) {
         (ColumnData::Integer(values), FieldType::Float) => {
             ColumnData::Float(values.iter().map(|value| *value as f64).collect())
         }
@@ -569,7 +578,7 @@ fn cast(column: &Column, kind: Type) -> Column {
         (ColumnData::Integer(values), FieldType::Unsigned) => {
             ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
         }
-        _ => return rows::absent(Some(wanted), column.len()),
+        _ => return rows::absent(Some(target), column.len()),
     };
     Column { data, present: column.present.clone() }
 }

@@ -16,7 +16,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{Column, TimeRange};
-use tidemark_engine::scan::gather::{RowAt, gather};
+use tidemark_engine::scan::gather::{RowRef, gather};
 use tidemark_engine::scan::request::ScanChunk;
 
 use super::{go_heap, rows};
@@ -26,22 +26,22 @@ use super::{go_heap, rows};
 pub const TIED_SERIES_MAX: u64 = 1000;
 
 /// Maximum rows per output chunk.
-const PIECE_ROWS: usize = 1024;
+const CHUNK_ROWS: usize = 1024;
 
 /// The parameters that determine the order of ties.
 #[derive(Debug, Clone)]
 pub struct TieOrder {
     /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
-    pub texts: Vec<usize>,
+    pub tie_columns: Vec<usize>,
     /// The time ranges of the shard groups, in ascending order.
     pub ranges: Vec<TimeRange>,
     pub descending: bool,
     /// True if only the first two rows are needed, from which InfluxDB picks `first` or `last`.
-    pub is_edge: bool,
+    pub is_first_last: bool,
 }
 
 #[derive(Debug)]
-struct Piece {
+struct RowChunk {
     times: Vec<i64>,
     columns: Vec<Column>,
 }
@@ -52,13 +52,13 @@ struct Row {
     /// The timestamp, bitwise inverted for descending queries so that it always ascends.
     time: i64,
     series: usize,
-    piece: Rc<Piece>,
+    chunk: Rc<RowChunk>,
     at: usize,
 }
 
 /// The read position in a core's current chunk.
-struct Current {
-    piece: Rc<Piece>,
+struct ChunkCursor {
+    chunk: Rc<RowChunk>,
     /// The index of each row's series in `TieMerger::series`.
     series: Vec<usize>,
     at: usize,
@@ -68,26 +68,26 @@ struct Series {
     key: Vec<u8>,
     stream: usize,
     /// The timestamp of the last row received. The series' next row arrives at this position in the stream.
-    sent: i64,
+    last_received: i64,
     /// A received row that is not yet in `heap` or `later_groups`.
     next: Option<Row>,
 }
 
 /// Merges the rows of one tag set.
-pub struct Ties {
+pub struct TieMerger {
     order: TieOrder,
     series: Vec<Series>,
     /// Series indexes by stream and key. A series may appear in several streams, one per shard group.
-    numbers: HashMap<(usize, Vec<u8>), usize>,
+    series_indexes: HashMap<(usize, Vec<u8>), usize>,
     /// One cursor per stream, or `None` if its chunk is exhausted.
-    currents: Vec<Option<Current>>,
+    cursors: Vec<Option<ChunkCursor>>,
     /// Whether each stream has no more rows for this tag set.
     ended: Vec<bool>,
     heap: Vec<Row>,
     /// The shard group of the heap's rows.
     group: usize,
     /// The first rows of later shard groups, keyed by the group's index in the query's direction.
-    later: BTreeMap<usize, Vec<Row>>,
+    later_groups: BTreeMap<usize, Vec<Row>>,
     has_begun: bool,
     out: Vec<Row>,
 }
@@ -101,56 +101,57 @@ pub enum Step {
     Rows,
 }
 
-impl Ties {
+impl TieMerger {
     pub fn new(order: TieOrder, streams: usize) -> Self {
         Self {
             order,
             series: Vec::new(),
-            numbers: HashMap::new(),
-            currents: (0..streams).map(|_| None).collect(),
+            series_indexes: HashMap::new(),
+            cursors: (0..streams).map(|_| None).collect(),
             ended: vec![false; streams],
             heap: Vec::new(),
             group: 0,
-            later: BTreeMap::new(),
+            later_groups: BTreeMap::new(),
             has_begun: false,
             out: Vec::new(),
         }
     }
 
-    pub fn is_edge(&self) -> bool {
-        self.order.is_edge
+    pub fn is_first_last(&self) -> bool {
+        self.order.is_first_last
     }
 
     /// Supplies a stream's next chunk for this tag set.
-    pub fn take(&mut self, stream: usize, chunk: ScanChunk) {
+    pub fn push_chunk(&mut self, stream: usize, chunk: ScanChunk) {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return };
-        let mut numbers = Vec::with_capacity(series_keys.len());
+        let mut indexes = Vec::with_capacity(series_keys.len());
         for key in series_keys {
-            let number = self.numbers.entry((stream, key.clone())).or_insert_with(|| {
-                self.series.push(Series { key, stream, sent: i64::MIN, next: None });
+            let index = self.series_indexes.entry((stream, key.clone())).or_insert_with(|| {
+                self.series.push(Series { key, stream, last_received: i64::MIN, next: None });
                 self.series.len() - 1
             });
-            numbers.push(*number);
+            indexes.push(*index);
         }
-        let series: Vec<usize> = series.iter().map(|at| numbers[*at as usize]).collect();
-        self.currents[stream] = Some(Current { piece: Rc::new(Piece { times, columns }), series, at: 0 });
+        let series: Vec<usize> = series.iter().map(|at| indexes[*at as usize]).collect();
+        self.cursors[stream] =
+            Some(ChunkCursor { chunk: Rc::new(RowChunk { times, columns }), series, at: 0 });
     }
 
     /// Records that the stream has no more rows for this tag set.
-    pub fn end(&mut self, stream: usize) {
+    pub fn end_stream(&mut self, stream: usize) {
         self.ended[stream] = true;
     }
 
     /// Merges until an input chunk is needed or the output chunk is full.
     pub fn step(&mut self) -> Step {
         if !self.has_begun {
-            for stream in 0..self.currents.len() {
+            for stream in 0..self.cursors.len() {
                 if !self.receive(stream, i64::MIN) {
                     return Step::Chunk(stream);
                 }
             }
             self.has_begun = true;
-            if self.order.is_edge {
+            if self.order.is_first_last {
                 self.begin_group();
                 let first = go_heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b));
                 // The same series' next row has a different timestamp, so it cannot come between tied rows.
@@ -159,10 +160,10 @@ impl Ties {
                 return Step::Rows;
             }
         }
-        if self.order.is_edge {
+        if self.order.is_first_last {
             return Step::Rows;
         }
-        while self.out.len() < PIECE_ROWS {
+        while self.out.len() < CHUNK_ROWS {
             if self.heap.is_empty() && !self.begin_group() {
                 break;
             }
@@ -180,7 +181,7 @@ impl Ties {
                     group if group == self.group => {
                         go_heap::push(&mut self.heap, next, &|a, b| Self::precedes(&self.order, a, b));
                     }
-                    group => self.later.entry(group).or_default().push(next),
+                    group => self.later_groups.entry(group).or_default().push(next),
                 }
             }
             self.out.push(row);
@@ -194,18 +195,18 @@ impl Ties {
         if out.is_empty() {
             return None;
         }
-        let mut pieces: Vec<&[Column]> = Vec::new();
-        let mut places: HashMap<*const Piece, u32> = HashMap::new();
-        let mut order: Vec<RowAt> = Vec::with_capacity(out.len());
+        let mut chunks: Vec<&[Column]> = Vec::new();
+        let mut chunk_indexes: HashMap<*const RowChunk, u32> = HashMap::new();
+        let mut order: Vec<RowRef> = Vec::with_capacity(out.len());
         for row in &out {
-            let place = *places.entry(Rc::as_ptr(&row.piece)).or_insert_with(|| {
-                pieces.push(&row.piece.columns);
-                pieces.len() as u32 - 1
+            let chunk_index = *chunk_indexes.entry(Rc::as_ptr(&row.chunk)).or_insert_with(|| {
+                chunks.push(&row.chunk.columns);
+                chunks.len() as u32 - 1
             });
-            order.push((place, row.at as u32));
+            order.push((chunk_index, row.at as u32));
         }
-        let times = out.iter().map(|row| row.piece.times[row.at]).collect();
-        let columns = gather(&pieces, &order);
+        let times = out.iter().map(|row| row.chunk.times[row.at]).collect();
+        let columns = gather(&chunks, &order);
         Some((times, columns))
     }
 
@@ -213,31 +214,31 @@ impl Ties {
     /// the stream's next chunk is needed first.
     fn receive(&mut self, stream: usize, time: i64) -> bool {
         loop {
-            let Some(current) = &mut self.currents[stream] else { return self.ended[stream] };
-            while let Some(&number) = current.series.get(current.at) {
-                let series = &mut self.series[number];
-                if series.sent > time {
+            let Some(cursor) = &mut self.cursors[stream] else { return self.ended[stream] };
+            while let Some(&index) = cursor.series.get(cursor.at) {
+                let series = &mut self.series[index];
+                if series.last_received > time {
                     return true;
                 }
-                let at = current.at;
-                let sent = current.piece.times[at];
-                let sent = if self.order.descending { !sent } else { sent };
-                let row = Row { time: sent, series: number, piece: current.piece.clone(), at };
-                current.at += 1;
-                if std::mem::replace(&mut series.sent, sent) == i64::MIN {
+                let at = cursor.at;
+                let row_time = cursor.chunk.times[at];
+                let row_time = if self.order.descending { !row_time } else { row_time };
+                let row = Row { time: row_time, series: index, chunk: cursor.chunk.clone(), at };
+                cursor.at += 1;
+                if std::mem::replace(&mut series.last_received, row_time) == i64::MIN {
                     let group = group_of(&self.order, &row);
-                    self.later.entry(group).or_default().push(row);
+                    self.later_groups.entry(group).or_default().push(row);
                 } else {
                     series.next = Some(row);
                 }
             }
-            self.currents[stream] = None;
+            self.cursors[stream] = None;
         }
     }
 
     /// Builds the heap from the first rows of the next shard group. Returns `false` if there is none.
     fn begin_group(&mut self) -> bool {
-        let Some((group, mut rows)) = self.later.pop_first() else { return false };
+        let Some((group, mut rows)) = self.later_groups.pop_first() else { return false };
         self.group = group;
         rows.sort_by(|a, b| {
             let by_key = self.series[a.series].key.cmp(&self.series[b.series].key);
@@ -256,7 +257,7 @@ impl Ties {
         if a.time != b.time {
             return a.time < b.time;
         }
-        for &column in &order.texts {
+        for &column in &order.tie_columns {
             let (Some(a), Some(b)) = (text(a, column), text(b, column)) else { return false };
             match a.cmp(b) {
                 Ordering::Equal => {}
@@ -270,13 +271,13 @@ impl Ties {
 
 /// Returns the index of a row's shard group in the query's direction.
 fn group_of(order: &TieOrder, row: &Row) -> usize {
-    let time = row.piece.times[row.at];
+    let time = row.chunk.times[row.at];
     let at = order.ranges.partition_point(|range| range.end <= time);
     if order.descending { order.ranges.len() - at.min(order.ranges.len()) } else { at }
 }
 
 fn text(row: &Row, column: usize) -> Option<&[u8]> {
-    rows::text(row.piece.columns.get(column)?, row.at)
+    rows::text(row.chunk.columns.get(column)?, row.at)
 }
 
 #[cfg(test)]
@@ -286,37 +287,37 @@ mod tests {
 
     use super::*;
 
-    fn plain(descending: bool) -> TieOrder {
-        TieOrder { texts: Vec::new(), ranges: vec![TimeRange::ALL], descending, is_edge: false }
+    fn default_order(descending: bool) -> TieOrder {
+        TieOrder { tie_columns: Vec::new(), ranges: vec![TimeRange::ALL], descending, is_first_last: false }
     }
 
     /// Merges `(key, times)` series from one core and returns the series key of each output row.
     fn merged(series: &[(&str, &[i64])], descending: bool) -> Vec<String> {
-        merged_by(series, &[], plain(descending))
+        merged_by(series, &[], default_order(descending))
     }
 
     /// Merges like [`merged`], with an extra string column for each entry of `texts`.
     fn merged_by(series: &[(&str, &[i64])], texts: &[&[Option<&str>]], order: TieOrder) -> Vec<String> {
         let descending = order.descending;
         let mut sent: Vec<(i64, usize, i64)> = Vec::new();
-        for (number, (_, times)) in series.iter().enumerate() {
+        for (index, (_, times)) in series.iter().enumerate() {
             let mut before = i64::MIN;
             for &time in *times {
-                sent.push((before, number, time));
+                sent.push((before, index, time));
                 before = if descending { !time } else { time };
             }
         }
-        sent.sort_by_key(|(before, number, _)| (*before, *number));
+        sent.sort_by_key(|(before, index, _)| (*before, *index));
         let mut numbers = Column::empty(tidemark_engine::model::FieldType::Integer);
-        sent.iter().for_each(|(_, number, _)| numbers.push(Some(&Value::Integer(*number as i64))));
+        sent.iter().for_each(|(_, index, _)| numbers.push(Some(&Value::Integer(*index as i64))));
         let mut columns = vec![numbers];
         for texts in texts {
             let mut column = Column::empty(tidemark_engine::model::FieldType::String);
-            let text = |number: usize| texts[number].map(|text| Value::String(text.into()));
-            sent.iter().for_each(|(_, number, _)| column.push(text(*number).as_ref()));
+            let text = |index: usize| texts[index].map(|text| Value::String(text.into()));
+            sent.iter().for_each(|(_, index, _)| column.push(text(*index).as_ref()));
             columns.push(column);
         }
-        let mut ties = Ties::new(order, 1);
+        let mut ties = TieMerger::new(order, 1);
         let chunk = ScanChunk::Rows {
             group: ScanGroup { values: Vec::new() },
             times: sent.iter().map(|row| row.2).collect(),
@@ -325,17 +326,17 @@ mod tests {
             series_keys: series.iter().map(|(key, _)| key.as_bytes().to_vec()).collect(),
         };
         assert_eq!(ties.step(), Step::Chunk(0));
-        ties.take(0, chunk);
+        ties.push_chunk(0, chunk);
         let (mut all, mut out) = (Vec::new(), Vec::new());
         loop {
             while ties.step() == Step::Chunk(0) {
-                ties.end(0);
+                ties.end_stream(0);
             }
             let Some((times, columns)) = ties.rows() else { break };
-            assert!(times.len() <= PIECE_ROWS, "{} rows at once", times.len());
+            assert!(times.len() <= CHUNK_ROWS, "{} rows at once", times.len());
             all.extend(times);
             out.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {
-                Some(Value::Integer(number)) => series[number as usize].0.to_owned(),
+                Some(Value::Integer(index)) => series[index as usize].0.to_owned(),
                 _ => String::new(),
             }));
         }
@@ -345,8 +346,11 @@ mod tests {
     }
 
     /// Returns each series with only the timestamps that satisfy `predicate`.
-    fn part<'a>(series: &[(&'a str, Vec<i64>)], is_meant: impl Fn(i64) -> bool) -> Vec<(&'a str, Vec<i64>)> {
-        let times = |times: &Vec<i64>| times.iter().copied().filter(|time| is_meant(*time)).collect();
+    fn filter_times<'a>(
+        series: &[(&'a str, Vec<i64>)],
+        predicate: impl Fn(i64) -> bool,
+    ) -> Vec<(&'a str, Vec<i64>)> {
+        let times = |times: &Vec<i64>| times.iter().copied().filter(|time| predicate(*time)).collect();
         series.iter().map(|(key, all)| (*key, times(all))).collect()
     }
 
@@ -357,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_group_has_a_heap_of_its_own() {
+    fn each_shard_group_has_its_own_heap() {
         for descending in [false, true] {
             let times = |times: &[i64]| match descending {
                 false => times.to_vec(),
@@ -372,38 +376,39 @@ mod tests {
                 ("e", times(&[11, 12])),
             ];
             let ranges = vec![TimeRange::new(0, 10), TimeRange::new(10, 20)];
-            let both = order_of(&series, TieOrder { ranges, ..plain(descending) });
-            let alone =
-                |is_meant: &dyn Fn(i64) -> bool| order_of(&part(&series, is_meant), plain(descending));
+            let both = order_of(&series, TieOrder { ranges, ..default_order(descending) });
+            let alone = |predicate: &dyn Fn(i64) -> bool| {
+                order_of(&filter_times(&series, predicate), default_order(descending))
+            };
             let (early, late) = (alone(&|time| time < 10), alone(&|time| time >= 10));
             let want = if descending { format!("{late}{early}") } else { format!("{early}{late}") };
             assert_eq!(both, want);
             assert_ne!(
                 both,
-                order_of(&series, plain(descending)),
+                order_of(&series, default_order(descending)),
                 "the test data must distinguish one heap from two"
             );
         }
     }
 
     #[test]
-    fn texts_order_equal_times_up_to_the_first_column_that_holds_none() {
+    fn string_columns_break_ties_until_the_first_null() {
         let series: [(&str, &[i64]); 4] = [("a", &[1]), ("b", &[1]), ("c", &[1]), ("d", &[1])];
         let by = |texts: &[&[Option<&str>]], descending| {
             let columns = (1..=texts.len()).collect();
-            merged_by(&series, texts, TieOrder { texts: columns, ..plain(descending) }).concat()
+            merged_by(&series, texts, TieOrder { tie_columns: columns, ..default_order(descending) }).concat()
         };
         let (falling, same) = ([Some("4"), Some("3"), Some("2"), Some("1")], [Some("x"); 4]);
         assert_eq!(by(&[&falling], false), "dcba");
         assert_eq!(by(&[&falling], true), "abcd");
         assert_eq!(by(&[&same, &falling], false), "dcba", "the next column breaks the tie");
-        let untold = by(&[], false);
-        assert_eq!(by(&[&[None; 4], &falling], false), untold);
-        assert_ne!(untold, "dcba");
+        let heap_order = by(&[], false);
+        assert_eq!(by(&[&[None; 4], &falling], false), heap_order);
+        assert_ne!(heap_order, "dcba");
     }
 
     #[test]
-    fn rows_are_given_out_in_pieces() {
+    fn large_output_is_split_into_chunks() {
         let times: Vec<i64> = (0..1_500).collect();
         let order = merged(&[("a", &times), ("b", &times)], false).concat();
         assert_eq!(order.matches('a').count(), 1_500);
@@ -411,7 +416,7 @@ mod tests {
 
     /// Recorded from influxd 1.6.7.
     #[test]
-    fn equal_times_come_as_the_heap_has_them() {
+    fn tie_order_matches_influxdb() {
         let all: &[i64] = &[1, 2, 3];
         let aligned = [("a", all), ("b", all), ("c", all), ("d", all)];
         assert_eq!(merged(&aligned, false).concat(), "adbcbcadadcb");

@@ -55,7 +55,7 @@ pub struct Filler {
     /// The next row of `points`.
     row: usize,
     /// The number of windows added so far.
-    made: u64,
+    added: u64,
 }
 
 impl Filler {
@@ -73,7 +73,7 @@ impl Filler {
             offset: 0,
             end: 0,
             row: 0,
-            made: 0,
+            added: 0,
         }
     }
 
@@ -150,7 +150,7 @@ impl Filler {
         let mut out = Points::empty(points.values.field_type(), &aux);
         for rows in 1..=count {
             if rows % STEP_ROWS == 0 {
-                control.spent(STEP_ROWS * ROW_NS).await?;
+                control.charge(STEP_ROWS * ROW_NS).await?;
             }
             let (expected, end) = (self.expected, self.end);
             let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };
@@ -161,9 +161,9 @@ impl Filler {
                     self.row += 1;
                 }
                 _ => {
-                    self.made += 1;
-                    if self.buckets_max > 0 && self.made > self.buckets_max {
-                        return Err(QueryError::BucketsMax { wanted: self.made, max: self.buckets_max });
+                    self.added += 1;
+                    if self.buckets_max > 0 && self.added > self.buckets_max {
+                        return Err(QueryError::BucketsMax { wanted: self.added, max: self.buckets_max });
                     }
                     out.push(expected, self.missing_value(every));
                 }
@@ -183,14 +183,14 @@ impl Filler {
             Fill::Linear => {
                 let before = self.row.checked_sub(1)?;
                 let right = (times.get(self.row)? / every, &values.get(self.row)?);
-                between(self.expected / every, (times[before] / every, &values.get(before)?), right)
+                interpolate(self.expected / every, (times[before] / every, &values.get(before)?), right)
             }
         }
     }
 }
 
 /// Interpolates linearly between two points, truncating integers. Returns `None` for strings and booleans.
-pub fn between(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Value)) -> Option<Value> {
+pub fn interpolate(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Value)) -> Option<Value> {
     let line = |left: f64, right: f64| {
         let slope = (right - left) / (after - before) as f64;
         slope * (at - before) as f64 + left

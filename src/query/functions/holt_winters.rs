@@ -29,7 +29,7 @@ const GUESSES_LOWER: f64 = 0.3;
 const GUESSES_UPPER: f64 = 1.0;
 const GUESSES_STEP: f64 = 0.4;
 /// The initial level and trend are this fraction of the first value and the first difference.
-const GUESS_SHARE: f64 = 0.5;
+const INITIAL_WEIGHT: f64 = 0.5;
 /// The search stops when the standard deviation of the vertices' errors falls below this value.
 const EPSILON: f64 = 1.0e-4;
 const ITERATIONS_MAX: usize = 1000;
@@ -44,13 +44,13 @@ const STEP_SLOTS: usize = 1024;
 
 /// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
 pub async fn forecast(
-    wanted: HoltWinters,
+    options: HoltWinters,
     times: &[i64],
     values: &[f64],
     control: &Control,
 ) -> Result<Vec<(i64, f64)>> {
-    let interval = wanted.interval.max(1);
-    let season = if wanted.season > 1 { wanted.season } else { 0 };
+    let interval = options.interval.max(1);
+    let season = if options.season > 1 { options.season } else { 0 };
     let (Some(&first), Some(&last)) = (times.first(), times.last()) else { return Ok(Vec::new()) };
     if times.len() < season || slot_of(last, interval) <= slot_of(first, interval) {
         return Ok(Vec::new());
@@ -63,7 +63,7 @@ pub async fn forecast(
     if slot_of(last, interval) - slot_of(first, interval) >= SLOTS_MAX as i64 {
         return Ok(Vec::new());
     }
-    let series = in_slots(times, values, interval);
+    let series = resample(times, values, interval);
     let slots = series.len();
     let model = Model { season, series };
     let mut best: Option<(f64, Vec<f64>)> = None;
@@ -86,12 +86,12 @@ pub async fn forecast(
         }
     }
     let Some((_, mut parameters)) = best else { return Ok(Vec::new()) };
-    let fitted = model.run(&mut parameters, slots + wanted.horizon, control).await?;
+    let fitted = model.run(&mut parameters, slots + options.horizon, control).await?;
     let points = fitted
         .into_iter()
         .enumerate()
-        .filter(|(slot, value)| (wanted.with_fit || *slot >= slots) && value.is_finite())
-        .map(|(slot, value)| match wanted.with_fit {
+        .filter(|(slot, value)| (options.with_fit || *slot >= slots) && value.is_finite())
+        .map(|(slot, value)| match options.with_fit {
             true => (first + slot as i64 * interval, value),
             false => (last + (slot - slots + 1) as i64 * interval, value),
         });
@@ -104,7 +104,7 @@ fn slot_of(time: i64, interval: i64) -> i64 {
 }
 
 /// Returns one value per interval, with NaN for gaps. The first point in each interval wins.
-fn in_slots(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
+fn resample(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
     let first = slot_of(times[0], interval);
     let mut series = Vec::new();
     for (time, value) in times.iter().zip(values) {
@@ -131,7 +131,7 @@ impl Model {
         let mut guess = vec![0.0; 4];
         if season == 0 {
             let step = Some(series[1] - series[0]).filter(known);
-            guess.extend([GUESS_SHARE * series[0], GUESS_SHARE * step.unwrap_or(0.0)]);
+            guess.extend([INITIAL_WEIGHT * series[0], INITIAL_WEIGHT * step.unwrap_or(0.0)]);
             return guess;
         }
         let first = &series[..season.min(series.len())];
@@ -142,9 +142,9 @@ impl Model {
         let steps = series.iter().skip(season).zip(first).map(|(later, value)| later - value).filter(known);
         let trend = steps.fold(0.0, |sum, step| sum + 1.0 / (season * season) as f64 * step);
         guess.extend([level, trend]);
-        let shares =
+        let factors =
             (0..season).map(|at| first.get(at).copied().filter(known).map_or(0.0, |value| value / level));
-        guess.extend(shares);
+        guess.extend(factors);
         guess
     }
 
@@ -161,22 +161,22 @@ impl Model {
         out.push(value);
         for slot in 1..length {
             if slot % STEP_SLOTS == 0 {
-                control.spent((SLOT_NS * STEP_SLOTS) as u64).await?;
+                control.charge((SLOT_NS * STEP_SLOTS) as u64).await?;
             }
             let at = (2 * slot - 2).checked_rem(self.season);
-            let share = at.map_or(1.0, |at| seasons[at]);
-            let share_ahead = at.map_or(1.0, |at| seasons[(at + slot) % self.season]);
+            let seasonal = at.map_or(1.0, |at| seasons[at]);
+            let seasonal_ahead = at.map_or(1.0, |at| seasons[(at + slot) % self.season]);
             let (last_level, last_trend) = (level, trend);
-            level = alpha * (value / share) + (1.0 - alpha) * (last_level + phi * last_trend);
+            level = alpha * (value / seasonal) + (1.0 - alpha) * (last_level + phi * last_trend);
             trend = beta * (level - last_level) + (1.0 - beta) * phi * last_trend;
             if let Some(at) = at {
-                seasons[at] = gamma * (value / (last_level + phi * last_trend)) + (1.0 - gamma) * share;
+                seasons[at] = gamma * (value / (last_level + phi * last_trend)) + (1.0 - gamma) * seasonal;
             }
-            value = (level + damping * trend) * share_ahead;
+            value = (level + damping * trend) * seasonal_ahead;
             damping += power(phi, slot);
             out.push(value);
         }
-        control.spent((SLOT_NS * (length % STEP_SLOTS + rest.len())) as u64).await?;
+        control.charge((SLOT_NS * (length % STEP_SLOTS + rest.len())) as u64).await?;
         Ok(out)
     }
 
@@ -191,7 +191,7 @@ impl Model {
                 }
                 error += (fit - value) * (fit - value);
             }
-            control.spent(values.len() as u64).await?;
+            control.charge(values.len() as u64).await?;
         }
         Ok(error)
     }
@@ -216,55 +216,55 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     let size = n as f64;
     let near = ((size + 1.0).sqrt() - 1.0) / (size * 2f64.sqrt());
     let far = ((size + 1.0).sqrt() - 1.0 + size) / (size * 2f64.sqrt());
-    let mut corners = vec![start.to_vec()];
-    corners.extend((0..n).map(|corner| {
+    let mut vertices = vec![start.to_vec()];
+    vertices.extend((0..n).map(|vertex| {
         start
             .iter()
             .enumerate()
-            .map(|(at, x)| if at == corner { far + x } else { near + x })
+            .map(|(at, x)| if at == vertex { far + x } else { near + x })
             .collect::<Vec<f64>>()
     }));
     let mut errors = Vec::with_capacity(n + 1);
-    for corner in &mut corners {
-        errors.push(model.error(corner, control).await?);
+    for vertex in &mut vertices {
+        errors.push(model.error(vertex, control).await?);
     }
     for _ in 0..ITERATIONS_MAX {
-        let (least, second, worst) = order(&errors);
+        let (best, second, worst) = rank_vertices(&errors);
         let mut center = vec![0.0; n];
-        for (_, corner) in corners.iter().enumerate().filter(|(at, _)| *at != worst) {
-            center.iter_mut().zip(corner).for_each(|(sum, x)| *sum += x);
-            control.spent(n as u64).await?;
+        for (_, vertex) in vertices.iter().enumerate().filter(|(at, _)| *at != worst) {
+            center.iter_mut().zip(vertex).for_each(|(sum, x)| *sum += x);
+            control.charge(n as u64).await?;
         }
         center.iter_mut().for_each(|sum| *sum /= size);
         // Moves from the centroid toward `point` by `factor`.
-        let towards = |point: &[f64], share: f64| -> Vec<f64> {
-            center.iter().zip(point).map(|(center, x)| center + share * (x - center)).collect()
+        let towards = |point: &[f64], factor: f64| -> Vec<f64> {
+            center.iter().zip(point).map(|(center, x)| center + factor * (x - center)).collect()
         };
         let mut reflected: Vec<f64> =
-            center.iter().zip(&corners[worst]).map(|(center, x)| center + (center - x)).collect();
+            center.iter().zip(&vertices[worst]).map(|(center, x)| center + (center - x)).collect();
         let error = model.error(&mut reflected, control).await?;
-        if error < errors[second] && error >= errors[least] {
-            (corners[worst], errors[worst]) = (reflected.clone(), error);
+        if error < errors[second] && error >= errors[best] {
+            (vertices[worst], errors[worst]) = (reflected.clone(), error);
         }
-        if error < errors[least] {
+        if error < errors[best] {
             let mut expanded = towards(&reflected, 2.0);
-            let further = model.error(&mut expanded, control).await?;
-            (corners[worst], errors[worst]) =
-                if further < error { (expanded, further) } else { (reflected.clone(), error) };
+            let expanded_error = model.error(&mut expanded, control).await?;
+            (vertices[worst], errors[worst]) =
+                if expanded_error < error { (expanded, expanded_error) } else { (reflected.clone(), error) };
         }
         if error >= errors[second] {
             let is_outside = error < errors[worst];
-            let mut contracted = towards(if is_outside { &reflected } else { &corners[worst] }, 0.5);
-            let nearer = model.error(&mut contracted, control).await?;
-            if nearer < errors[worst] {
-                (corners[worst], errors[worst]) = (contracted, nearer);
+            let mut contracted = towards(if is_outside { &reflected } else { &vertices[worst] }, 0.5);
+            let contracted_error = model.error(&mut contracted, control).await?;
+            if contracted_error < errors[worst] {
+                (vertices[worst], errors[worst]) = (contracted, contracted_error);
             } else {
-                let kept = corners[least].clone();
-                for (_, corner) in corners.iter_mut().enumerate().filter(|(at, _)| *at != least) {
-                    corner.iter_mut().zip(&kept).for_each(|(x, kept)| *x = kept + (*x - kept) / 2.0);
+                let anchor = vertices[best].clone();
+                for (_, vertex) in vertices.iter_mut().enumerate().filter(|(at, _)| *at != best) {
+                    vertex.iter_mut().zip(&anchor).for_each(|(x, anchor)| *x = anchor + (*x - anchor) / 2.0);
                 }
-                errors[worst] = model.error(&mut corners[worst], control).await?;
-                errors[second] = model.error(&mut corners[second], control).await?;
+                errors[worst] = model.error(&mut vertices[worst], control).await?;
+                errors[second] = model.error(&mut vertices[second], control).await?;
             }
         }
         let average = errors.iter().sum::<f64>() / (size + 1.0);
@@ -274,29 +274,29 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
             break;
         }
     }
-    let (least, ..) = order(&errors);
-    let found = corners[least].clone();
-    Ok((model.error(&mut corners[least], control).await?, found))
+    let (best, ..) = rank_vertices(&errors);
+    let parameters = vertices[best].clone();
+    Ok((model.error(&mut vertices[best], control).await?, parameters))
 }
 
 /// Returns the indexes of the smallest, second largest and largest errors.
-fn order(errors: &[f64]) -> (usize, usize, usize) {
-    let (mut least, mut worst) = (0, 0);
+fn rank_vertices(errors: &[f64]) -> (usize, usize, usize) {
+    let (mut best, mut worst) = (0, 0);
     for (at, error) in errors.iter().enumerate() {
         if *error > errors[worst] {
             worst = at;
         }
-        if *error < errors[least] {
-            least = at;
+        if *error < errors[best] {
+            best = at;
         }
     }
-    let mut second = least;
+    let mut second = best;
     for (at, error) in errors.iter().enumerate() {
         if *error > errors[second] && *error < errors[worst] {
             second = at;
         }
     }
-    (least, second, worst)
+    (best, second, worst)
 }
 
 #[cfg(test)]
@@ -308,16 +308,16 @@ mod tests {
 
     /// Recorded from influxd 1.6.7.
     #[test]
-    fn forecasts_are_those_of_influxdb() {
+    fn forecasts_match_influxdb() {
         let values = [10.0, 20.0, 30.0, 20.0, 12.0, 22.0, 32.0, 22.0, 14.0, 24.0, 34.0, 24.0];
         let times: Vec<i64> = (0..12).map(|at| 60 * at).collect();
         for (horizon, season, expected) in [
             (4, 4, &[20.318307752144307, 19.079532175931806, 30.140263348515635, 20.76832955722446][..]),
             (3, 0, &[23.122116818559707, 23.122116818547887, 23.122116818547063]),
         ] {
-            let wanted = HoltWinters { horizon, season, with_fit: false, interval: 60 };
+            let options = HoltWinters { horizon, season, with_fit: false, interval: 60 };
             let control = Control::new(Limits::default());
-            let points = block_on(forecast(wanted, &times, &values, &control)).expect("a forecast");
+            let points = block_on(forecast(options, &times, &values, &control)).expect("a forecast");
             let times: Vec<i64> = points.iter().map(|(time, _)| *time).collect();
             assert_eq!(times, (12..12 + horizon as i64).map(|at| 60 * at).collect::<Vec<_>>());
             for ((_, value), expected) in points.iter().zip(expected) {

@@ -50,7 +50,7 @@ impl Points {
     }
 
     /// Retains only the points in the given range.
-    pub fn keep(&mut self, points: std::ops::Range<usize>) {
+    pub fn retain_range(&mut self, points: std::ops::Range<usize>) {
         if points == (0..self.times.len()) {
             return;
         }

@@ -11,22 +11,22 @@
 /// Maximum length for insertion sort.
 const INSERTION_MAX: usize = 12;
 /// Minimum length for a median-of-medians pivot and for shifting rows in a partial insertion sort.
-const LONG: usize = 50;
+const LONG_RANGE_MIN: usize = 50;
 /// The number of swaps during pivot selection if every comparison is out of order.
-const EXCHANGES_MAX: usize = 12;
+const SWAPS_MAX: usize = 12;
 /// Maximum number of adjacent out-of-order pairs that a partial insertion sort fixes.
-const MENDED_MAX: usize = 5;
+const PARTIAL_INSERTION_STEPS_MAX: usize = 5;
 
 /// Returns the indexes `0..length`, sorted by `less`.
-pub fn ordered(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
-    let mut rows = Rows { rows: (0..length).collect(), less };
+pub fn sorted_indexes(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
+    let mut rows = Sorter { rows: (0..length).collect(), less };
     if length > 1 {
         rows.sort(0, length, usize::BITS - length.leading_zeros());
     }
     rows.rows
 }
 
-struct Rows<'a> {
+struct Sorter<'a> {
     rows: Vec<usize>,
     less: &'a dyn Fn(usize, usize) -> bool,
 }
@@ -38,7 +38,7 @@ enum Hint {
     Decreasing,
 }
 
-impl Rows<'_> {
+impl Sorter<'_> {
     fn less(&self, a: usize, b: usize) -> bool {
         (self.less)(self.rows[a], self.rows[b])
     }
@@ -48,28 +48,32 @@ impl Rows<'_> {
     }
 
     /// Sorts `start..end`, falling back to heapsort after `bad_pivots_left` unbalanced partitions.
-    fn sort(&mut self, mut start: usize, mut end: usize, mut bad_left: u32) {
+    fn sort(&mut self, mut start: usize, mut end: usize, mut bad_pivots_left: u32) {
         let mut was_balanced = true;
         let mut was_partitioned = true;
         loop {
             let length = end - start;
             if length <= INSERTION_MAX {
-                return self.insertion(start, end);
+                return self.insertion_sort(start, end);
             }
-            if bad_left == 0 {
-                return self.heap(start, end);
+            if bad_pivots_left == 0 {
+                return self.heap_sort(start, end);
             }
             if !was_balanced {
-                self.scatter(start, end);
-                bad_left -= 1;
+                self.break_patterns(start, end);
+                bad_pivots_left -= 1;
             }
-            let (mut pivot, mut hint) = self.pivot(start, end);
+            let (mut pivot, mut hint) = self.choose_pivot(start, end);
             if hint == Hint::Decreasing {
                 self.rows[start..end].reverse();
                 pivot = (end - 1) - (pivot - start);
                 hint = Hint::Increasing;
             }
-            if was_balanced && was_partitioned && hint == Hint::Increasing && self.mended(start, end) {
+            if was_balanced
+                && was_partitioned
+                && hint == Hint::Increasing
+                && self.partial_insertion_sort(start, end)
+            {
                 return;
             }
             // No row in the range is less than the preceding row. If the pivot equals that row, the rows
@@ -78,22 +82,22 @@ impl Rows<'_> {
                 start = self.partition_equal(start, end, pivot);
                 continue;
             }
-            let (middle, already) = self.partition(start, end, pivot);
-            was_partitioned = already;
+            let (middle, already_partitioned) = self.partition(start, end, pivot);
+            was_partitioned = already_partitioned;
             let (left, right) = (middle - start, end - middle);
             if left < right {
                 was_balanced = left >= length / 8;
-                self.sort(start, middle, bad_left);
+                self.sort(start, middle, bad_pivots_left);
                 start = middle + 1;
             } else {
                 was_balanced = right >= length / 8;
-                self.sort(middle + 1, end, bad_left);
+                self.sort(middle + 1, end, bad_pivots_left);
                 end = middle;
             }
         }
     }
 
-    fn insertion(&mut self, start: usize, end: usize) {
+    fn insertion_sort(&mut self, start: usize, end: usize) {
         for at in start + 1..end {
             let mut to = at;
             while to > start && self.less(to, to - 1) {
@@ -103,18 +107,18 @@ impl Rows<'_> {
         }
     }
 
-    fn heap(&mut self, start: usize, end: usize) {
+    fn heap_sort(&mut self, start: usize, end: usize) {
         let length = end - start;
         for root in (0..=(length - 1) / 2).rev() {
-            self.sift(root, length, start);
+            self.sift_down(root, length, start);
         }
         for last in (0..length).rev() {
             self.swap(start, start + last);
-            self.sift(0, last, start);
+            self.sift_down(0, last, start);
         }
     }
 
-    fn sift(&mut self, mut root: usize, length: usize, start: usize) {
+    fn sift_down(&mut self, mut root: usize, length: usize, start: usize) {
         loop {
             let mut child = 2 * root + 1;
             if child >= length {
@@ -136,7 +140,7 @@ impl Rows<'_> {
     fn partition(&mut self, start: usize, end: usize, pivot: usize) -> (usize, bool) {
         self.swap(start, pivot);
         let (mut low, mut high) = (start + 1, end - 1);
-        let mut already = true;
+        let mut already_partitioned = true;
         loop {
             while low <= high && self.less(low, start) {
                 low += 1;
@@ -146,9 +150,9 @@ impl Rows<'_> {
             }
             if low > high {
                 self.swap(high, start);
-                return (high, already);
+                return (high, already_partitioned);
             }
-            already = false;
+            already_partitioned = false;
             self.swap(low, high);
             low += 1;
             high -= 1;
@@ -177,16 +181,16 @@ impl Rows<'_> {
     }
 
     /// Fixes a few adjacent out-of-order pairs, and returns whether the range is then sorted.
-    fn mended(&mut self, start: usize, end: usize) -> bool {
+    fn partial_insertion_sort(&mut self, start: usize, end: usize) -> bool {
         let mut at = start + 1;
-        for _ in 0..MENDED_MAX {
+        for _ in 0..PARTIAL_INSERTION_STEPS_MAX {
             while at < end && !self.less(at, at - 1) {
                 at += 1;
             }
             if at == end {
                 return true;
             }
-            if end - start < LONG {
+            if end - start < LONG_RANGE_MIN {
                 return false;
             }
             self.swap(at, at - 1);
@@ -209,7 +213,7 @@ impl Rows<'_> {
     }
 
     /// Swaps a few rows to break up patterns that cause unbalanced partitions.
-    fn scatter(&mut self, start: usize, end: usize) {
+    fn break_patterns(&mut self, start: usize, end: usize) {
         let length = end - start;
         let mask = (1u64 << (usize::BITS - length.leading_zeros())) - 1;
         let mut random = length as u64;
@@ -226,28 +230,28 @@ impl Rows<'_> {
         }
     }
 
-    fn pivot(&self, start: usize, end: usize) -> (usize, Hint) {
+    fn choose_pivot(&self, start: usize, end: usize) -> (usize, Hint) {
         let quarter = (end - start) / 4;
         let (mut a, mut b, mut c) = (start + quarter, start + quarter * 2, start + quarter * 3);
-        let mut exchanges = 0;
-        if end - start >= LONG {
-            a = self.median(a - 1, a, a + 1, &mut exchanges);
-            b = self.median(b - 1, b, b + 1, &mut exchanges);
-            c = self.median(c - 1, c, c + 1, &mut exchanges);
+        let mut swaps = 0;
+        if end - start >= LONG_RANGE_MIN {
+            a = self.median(a - 1, a, a + 1, &mut swaps);
+            b = self.median(b - 1, b, b + 1, &mut swaps);
+            c = self.median(c - 1, c, c + 1, &mut swaps);
         }
-        let pivot = self.median(a, b, c, &mut exchanges);
-        let hint = match exchanges {
+        let pivot = self.median(a, b, c, &mut swaps);
+        let hint = match swaps {
             0 => Hint::Increasing,
-            EXCHANGES_MAX => Hint::Decreasing,
+            SWAPS_MAX => Hint::Decreasing,
             _ => Hint::Unknown,
         };
         (pivot, hint)
     }
 
-    fn median(&self, a: usize, b: usize, c: usize, exchanges: &mut usize) -> usize {
+    fn median(&self, a: usize, b: usize, c: usize, swaps: &mut usize) -> usize {
         let mut in_order = |a: usize, b: usize| {
             if self.less(b, a) {
-                *exchanges += 1;
+                *swaps += 1;
                 (b, a)
             } else {
                 (a, b)
@@ -265,7 +269,7 @@ mod tests {
     use super::*;
 
     fn check(values: &[i64]) {
-        let order = ordered(values.len(), &|a, b| values[a] < values[b]);
+        let order = sorted_indexes(values.len(), &|a, b| values[a] < values[b]);
         let mut sorted = values.to_vec();
         sorted.sort_unstable();
         assert_eq!(order.iter().map(|row| values[*row]).collect::<Vec<_>>(), sorted);
@@ -289,15 +293,15 @@ mod tests {
 
     /// Matches Go's `sort.Sort`.
     #[test]
-    fn few_equal_rows_keep_their_order_and_many_do_not() {
+    fn sort_is_stable_only_for_short_inputs() {
         let few = [2, 1, 2, 1, 1];
-        assert_eq!(ordered(5, &|a, b| few[a] < few[b]), [1, 3, 4, 0, 2]);
+        assert_eq!(sorted_indexes(5, &|a, b| few[a] < few[b]), [1, 3, 4, 0, 2]);
         let many: Vec<i64> = (0..20).map(|at| (at * 7 + 3) % 4).collect();
         let stable = {
             let mut rows: Vec<usize> = (0..20).collect();
             rows.sort_by_key(|row| many[*row]);
             rows
         };
-        assert_ne!(ordered(20, &|a, b| many[a] < many[b]), stable);
+        assert_ne!(sorted_indexes(20, &|a, b| many[a] < many[b]), stable);
     }
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::Points;
-use super::order::ordered;
+use super::order::sorted_indexes;
 use crate::rows;
 use crate::window::Windows;
 
@@ -54,7 +54,7 @@ impl Reduce {
         }
     }
 
-    fn keeps_one(&self) -> bool {
+    fn selects_one_row(&self) -> bool {
         matches!(self, Self::Min | Self::Max | Self::First | Self::Last)
     }
 }
@@ -70,7 +70,7 @@ pub struct Reducer {
     /// True if results use the window's start as their timestamp instead of the selected point's.
     at_window: bool,
     window: Option<(i64, i64)>,
-    fold: Fold,
+    accumulator: Accumulator,
     times: Vec<i64>,
     values: Column,
     aux: Vec<Column>,
@@ -81,7 +81,7 @@ pub struct Reducer {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Fold {
+struct Accumulator {
     count: i64,
     float: f64,
     integer: i64,
@@ -105,7 +105,7 @@ impl Reducer {
             windows,
             at_window,
             window: None,
-            fold: Fold::default(),
+            accumulator: Accumulator::default(),
             times: Vec::new(),
             values: Column::empty(input),
             aux: aux.iter().map(|field_type| Column::empty(*field_type)).collect(),
@@ -127,7 +127,7 @@ impl Reducer {
                 self.close();
                 self.window = Some((start, end));
             }
-            self.fold(times, values, aux, rows);
+            self.accumulate(times, values, aux, rows);
         });
     }
 
@@ -140,16 +140,16 @@ impl Reducer {
         (self.times.len() + self.holes.len()) as u64 * 8 + rows::column_bytes(&self.values) + self.out.bytes()
     }
 
-    fn fold(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
+    fn accumulate(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
         match self.function {
             Reduce::Count => {
-                self.fold.count += match &values.present {
+                self.accumulator.count += match &values.present {
                     None => rows.len() as i64,
                     Some(_) => rows.filter(|row| values.is_present(*row)).count() as i64,
                 };
             }
-            Reduce::Sum | Reduce::Mean => self.fold.add(values, rows),
-            Reduce::Spread => self.fold.widen(values, rows),
+            Reduce::Sum | Reduce::Mean => self.accumulator.add(values, rows),
+            Reduce::Spread => self.accumulator.update_min_max(values, rows),
             _ => {
                 for row in rows {
                     if !values.is_present(row) {
@@ -161,7 +161,7 @@ impl Reducer {
                         rows::append(to, from, row..row + 1);
                     }
                 }
-                if self.function.keeps_one() && self.times.len() > SELECTOR_ROWS {
+                if self.function.selects_one_row() && self.times.len() > SELECTOR_ROWS {
                     let best = self.best();
                     self.times = vec![self.times[best]];
                     self.values = rows::slice(&self.values, best..best + 1);
@@ -175,21 +175,21 @@ impl Reducer {
     fn close(&mut self) {
         let Some((start, _)) = self.window.take() else { return };
         let start = if start <= crate::window::MIN_TIME { 0 } else { start };
-        let fold = std::mem::take(&mut self.fold);
+        let accumulator = std::mem::take(&mut self.accumulator);
         let input = self.values.field_type();
         match self.function {
             Reduce::Count => {
-                if fold.count > 0 {
-                    self.out.push(start, Some(Value::Integer(fold.count)));
+                if accumulator.count > 0 {
+                    self.out.push(start, Some(Value::Integer(accumulator.count)));
                 }
                 return;
             }
             Reduce::Sum | Reduce::Mean | Reduce::Spread => {
-                if fold.count > 0 {
+                if accumulator.count > 0 {
                     let value = match self.function {
-                        Reduce::Sum => fold.sum(input),
-                        Reduce::Mean => fold.mean(input),
-                        _ => fold.spread(),
+                        Reduce::Sum => accumulator.sum(input),
+                        Reduce::Mean => accumulator.mean(input),
+                        _ => accumulator.spread(),
                     };
                     self.out.push(start, value);
                 }
@@ -200,11 +200,11 @@ impl Reducer {
         if self.times.is_empty() {
             return;
         }
-        let at = |row: usize| if self.at_window { start } else { self.times[row] };
+        let result_time = |row: usize| if self.at_window { start } else { self.times[row] };
         match &self.function {
             Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
                 let best = self.best();
-                let time = at(best);
+                let time = result_time(best);
                 self.out.push_row(time, &self.values, &self.aux, best);
             }
             Reduce::Median => self.out.push(start, median(&self.values).map(Value::Float)),
@@ -218,7 +218,7 @@ impl Reducer {
                 let position = (length as f64 * percentile / 100.0 + 0.5).floor() - 1.0;
                 if position >= 0.0 && position < length as f64 {
                     let row = sorted_rows(&self.values)[position as usize];
-                    let time = at(row);
+                    let time = result_time(row);
                     self.out.push_row(time, &self.values, &self.aux, row);
                 } else {
                     self.holes.push(self.out.times.len());
@@ -226,7 +226,7 @@ impl Reducer {
             }
             Reduce::Distinct => {
                 for row in distinct(&self.times, &self.values) {
-                    let time = at(row);
+                    let time = result_time(row);
                     self.out.push_row(time, &self.values, &self.aux, row);
                 }
             }
@@ -278,7 +278,7 @@ impl Reducer {
     }
 }
 
-impl Fold {
+impl Accumulator {
     fn add(&mut self, values: &Column, rows: Range<usize>) {
         macro_rules! each {
             ($slice:expr, $add:expr) => {
@@ -302,7 +302,7 @@ impl Fold {
         }
     }
 
-    fn widen(&mut self, values: &Column, rows: Range<usize>) {
+    fn update_min_max(&mut self, values: &Column, rows: Range<usize>) {
         for row in rows {
             let Some(value) = values.get(row) else { continue };
             self.count += 1;
@@ -360,7 +360,7 @@ fn compare_numbers(a: &Value, b: &Value) -> Ordering {
 
 /// Returns the row indexes sorted by value.
 fn sorted_rows(values: &Column) -> Vec<usize> {
-    ordered(values.len(), &|a, b| rows::compare(values, a, values, b).is_lt())
+    sorted_indexes(values.len(), &|a, b| rows::compare(values, a, values, b).is_lt())
 }
 
 fn median(values: &Column) -> Option<f64> {
@@ -406,8 +406,8 @@ fn median(values: &Column) -> Option<f64> {
 fn mode(times: &[i64], values: &Column) -> usize {
     if let ColumnData::Boolean(values) = &values.data {
         let trues = values.iter().filter(|value| **value).count();
-        let wanted = trues >= values.len() - trues;
-        return values.iter().position(|value| *value == wanted).unwrap_or(0);
+        let majority = trues >= values.len() - trues;
+        return values.iter().position(|value| *value == majority).unwrap_or(0);
     }
     let order = sorted_rows(values);
     let mut best = order[0];
@@ -459,7 +459,7 @@ fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
         Text(Vec<u8>),
     }
     let mut seen = HashSet::new();
-    let mut kept = Vec::new();
+    let mut first_rows = Vec::new();
     for row in 0..values.len() {
         let key = match &values.data {
             ColumnData::Float(values) => {
@@ -471,11 +471,11 @@ fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
             ColumnData::String(values) => Key::Text(values.get(row).to_vec()),
         };
         if seen.insert(key) {
-            kept.push(row);
+            first_rows.push(row);
         }
     }
-    kept.sort_by(|a, b| times[*a].cmp(&times[*b]).then_with(|| rows::compare(values, *a, values, *b)));
-    kept
+    first_rows.sort_by(|a, b| times[*a].cmp(&times[*b]).then_with(|| rows::compare(values, *a, values, *b)));
+    first_rows
 }
 
 /// Picks `size` of `length` rows by reservoir sampling and returns them in order.

@@ -55,7 +55,7 @@ impl Average {
     }
 
     /// Returns whether this average's output may feed the next nested average.
-    fn gives(&self) -> bool {
+    fn is_ready(&self) -> bool {
         self.warmup != Warmup::Simple || self.is_warm()
     }
 }
@@ -70,9 +70,9 @@ enum Kind {
         last: f64,
     },
     /// The relative strength index: smoothed gains as a share of all smoothed movement.
-    Rsi(Moves),
+    Rsi(GainsAndLosses),
     /// Chande's momentum, smoothed.
-    SmoothMomentum(Moves),
+    SmoothMomentum(GainsAndLosses),
     Momentum(Momentum),
     Efficiency(Efficiency),
     /// Kaufman's adaptive average.
@@ -85,13 +85,13 @@ enum Kind {
 
 /// Moving averages of gains and losses.
 #[derive(Debug, Clone)]
-struct Moves {
+struct GainsAndLosses {
     up: Average,
     down: Average,
     last: f64,
 }
 
-impl Moves {
+impl GainsAndLosses {
     fn new(period: usize, warmup: Warmup) -> Self {
         let average = Average::wilder(period, warmup);
         Self { up: average.clone(), down: average, last: 0.0 }
@@ -137,27 +137,27 @@ impl Momentum {
 #[derive(Debug, Clone)]
 struct Efficiency {
     /// The most recent values, each with its absolute change.
-    numbers: VecDeque<(f64, f64)>,
-    path: f64,
+    history: VecDeque<(f64, f64)>,
+    total_change: f64,
 }
 
 impl Efficiency {
     fn new(period: usize) -> Self {
-        Self { numbers: VecDeque::from(vec![(0.0, 0.0); period]), path: 0.0 }
+        Self { history: VecDeque::from(vec![(0.0, 0.0); period]), total_change: 0.0 }
     }
 
     fn last(&self) -> f64 {
-        self.numbers.back().map_or(0.0, |(number, _)| *number)
+        self.history.back().map_or(0.0, |(number, _)| *number)
     }
 
     fn add(&mut self, value: f64) -> f64 {
         let change = (value - self.last()).abs();
-        let (oldest, its_change) = self.numbers.pop_front().unwrap_or_default();
-        self.path -= its_change;
-        self.path += change;
-        self.numbers.push_back((value, change));
+        let (oldest, oldest_change) = self.history.pop_front().unwrap_or_default();
+        self.total_change -= oldest_change;
+        self.total_change += change;
+        self.history.push_back((value, change));
         let net = (value - oldest).abs();
-        if net == 0.0 || self.path == 0.0 { 0.0 } else { net / self.path }
+        if net == 0.0 || self.total_change == 0.0 { 0.0 } else { net / self.total_change }
     }
 }
 
@@ -176,18 +176,18 @@ impl Technical {
         let smooth = warmup.unwrap_or(Warmup::Exponential);
         let averages = |count| vec![Average::new(period, smooth); count];
         // With simple warmup, each nested average starts only after the previous one is warm.
-        let settle = |count| if smooth == Warmup::Simple { count * (period - 1) } else { period - 1 };
-        let (kind, settle) = match name {
-            "exponential_moving_average" => (Kind::Nested(averages(1)), settle(1)),
-            "double_exponential_moving_average" => (Kind::Nested(averages(2)), settle(2)),
-            "triple_exponential_moving_average" => (Kind::Nested(averages(3)), settle(3)),
+        let default_hold = |count| if smooth == Warmup::Simple { count * (period - 1) } else { period - 1 };
+        let (kind, default_hold) = match name {
+            "exponential_moving_average" => (Kind::Nested(averages(1)), default_hold(1)),
+            "double_exponential_moving_average" => (Kind::Nested(averages(2)), default_hold(2)),
+            "triple_exponential_moving_average" => (Kind::Nested(averages(3)), default_hold(3)),
             "triple_exponential_derivative" => {
-                (Kind::Trix { averages: averages(3), last: 0.0 }, settle(3) + 1)
+                (Kind::Trix { averages: averages(3), last: 0.0 }, default_hold(3) + 1)
             }
-            "relative_strength_index" => (Kind::Rsi(Moves::new(period, smooth)), period),
+            "relative_strength_index" => (Kind::Rsi(GainsAndLosses::new(period, smooth)), period),
             "chande_momentum_oscillator" => match warmup.unwrap_or(Warmup::None) {
                 Warmup::None => (Kind::Momentum(Momentum::new(period)), period - 1),
-                warmup => (Kind::SmoothMomentum(Moves::new(period, warmup)), period),
+                warmup => (Kind::SmoothMomentum(GainsAndLosses::new(period, warmup)), period),
             },
             "kaufmans_efficiency_ratio" => (Kind::Efficiency(Efficiency::new(period)), period),
             "kaufmans_adaptive_moving_average" => {
@@ -195,7 +195,7 @@ impl Technical {
             }
             _ => return None,
         };
-        Some(Self { kind, hold: hold.unwrap_or(settle) })
+        Some(Self { kind, hold: hold.unwrap_or(default_hold) })
     }
 
     /// Consumes a value. Returns `None` during the hold period or if the result is not finite.
@@ -214,7 +214,7 @@ impl Kind {
         match self {
             Self::Nested(averages) => {
                 let mut results = [0.0; 3];
-                nest(averages, value, &mut results);
+                update_nested(averages, value, &mut results);
                 match averages.len() {
                     1 => results[0],
                     2 => 2.0 * results[0] - results[1],
@@ -223,7 +223,7 @@ impl Kind {
             }
             Self::Trix { averages, last } => {
                 let mut results = [0.0; 3];
-                nest(averages, value, &mut results);
+                update_nested(averages, value, &mut results);
                 (results[2] / std::mem::replace(last, results[2]) - 1.0) * 100.0
             }
             Self::Rsi(moves) => {
@@ -238,7 +238,7 @@ impl Kind {
             Self::Efficiency(efficiency) => efficiency.add(value),
             Self::Adaptive { efficiency, count, last } => {
                 // During the first period, restart from the previous value.
-                if *count <= efficiency.numbers.len() {
+                if *count <= efficiency.history.len() {
                     *last = efficiency.last();
                     *count += 1;
                 }
@@ -252,12 +252,12 @@ impl Kind {
 }
 
 /// Feeds `value` through nested averages. An average that cannot start yet passes its input through.
-fn nest(averages: &mut [Average], value: f64, results: &mut [f64; 3]) {
+fn update_nested(averages: &mut [Average], value: f64, results: &mut [f64; 3]) {
     let (mut input, mut may_begin) = (value, true);
     for (average, result) in averages.iter_mut().zip(results) {
         if may_begin {
             input = average.add(input);
-            may_begin = average.gives();
+            may_begin = average.is_ready();
         }
         *result = input;
     }
@@ -269,7 +269,7 @@ mod tests {
 
     /// Recorded from influxd 1.6.7.
     #[test]
-    fn every_function_begins_as_influxdb_s_does() {
+    fn warmup_matches_influxdb() {
         let prices = [10.0, 20.0, 40.0, 30.0, 60.0, 50.0, 80.0, 20.0];
         for (name, expected) in [
             (
@@ -328,8 +328,8 @@ mod tests {
             ("chande_momentum_oscillator", &[100.0, 50.0, 66.66666666666666, 20.0, 71.42857142857143, -40.0]),
         ] {
             let mut function = Technical::by_name(name, 3, None, None).expect("a function");
-            let shown: Vec<f64> = prices.iter().filter_map(|price| function.next(*price)).collect();
-            assert_eq!(shown, expected, "{name}");
+            let actual: Vec<f64> = prices.iter().filter_map(|price| function.next(*price)).collect();
+            assert_eq!(actual, expected, "{name}");
         }
     }
 }

@@ -83,21 +83,21 @@ impl Transformer {
     pub fn push(&mut self, times: &[i64], values: &Column) {
         for (row, &time) in times.iter().enumerate() {
             if let Some(value) = values.get(row) {
-                self.point(time, value, float_at(values, row).unwrap_or(0.0));
+                self.push_point(time, value, float_at(values, row).unwrap_or(0.0));
             }
         }
     }
 
-    fn point(&mut self, time: i64, value: Value, float: f64) {
+    fn push_point(&mut self, time: i64, value: Value, float: f64) {
         match &mut self.transform {
             Transform::Derivative { unit, non_negative } => {
                 let (unit, non_negative) = (*unit, *non_negative);
                 // Only the first point at each timestamp is used.
-                let Some((before, previous)) = &self.previous else {
+                let Some((previous_time, previous)) = &self.previous else {
                     self.previous = Some((time, value));
                     return;
                 };
-                if *before == time {
+                if *previous_time == time {
                     return;
                 }
                 let change = match (previous, &value) {
@@ -109,8 +109,11 @@ impl Transformer {
                     (Value::Float(previous), _) => float - previous,
                     _ => 0.0,
                 };
-                let elapsed =
-                    if self.ascending { time.wrapping_sub(*before) } else { before.wrapping_sub(time) };
+                let elapsed = if self.ascending {
+                    time.wrapping_sub(*previous_time)
+                } else {
+                    previous_time.wrapping_sub(time)
+                };
                 self.previous = Some((time, value));
                 if !(non_negative && change < 0.0) {
                     self.out.push(time, Some(Value::Float(change / (elapsed as f64 / unit as f64))));
@@ -118,11 +121,11 @@ impl Transformer {
             }
             Transform::Difference { non_negative } => {
                 let non_negative = *non_negative;
-                let Some((before, previous)) = &self.previous else {
+                let Some((previous_time, previous)) = &self.previous else {
                     self.previous = Some((time, value));
                     return;
                 };
-                if *before == time {
+                if *previous_time == time {
                     return;
                 }
                 let (difference, negative) = match (previous, &value) {
@@ -177,8 +180,9 @@ impl Transformer {
             }
             Transform::Elapsed { unit } => {
                 let unit = *unit;
-                if let Some((before, _)) = &self.previous {
-                    self.out.push(time, Some(Value::Integer(time.wrapping_sub(*before) / unit.max(1))));
+                if let Some((previous_time, _)) = &self.previous {
+                    self.out
+                        .push(time, Some(Value::Integer(time.wrapping_sub(*previous_time) / unit.max(1))));
                 }
                 self.previous = Some((time, value));
             }
@@ -223,38 +227,38 @@ impl Transformer {
 
     fn integral(&mut self, time: i64, value: f64, unit: f64, start: i64) {
         let windowed = self.windows.interval.is_some();
-        let Some((mut before, Value::Float(mut previous))) = self.previous.clone() else {
+        let Some((mut previous_time, Value::Float(mut previous))) = self.previous.clone() else {
             self.previous = Some((time, Value::Float(value)));
             self.window = Some(if windowed { self.directed_window(time) } else { (start, 0) });
             return;
         };
-        if before == time {
+        if previous_time == time {
             self.previous = Some((time, Value::Float(value)));
             return;
         }
         let (start, end) = self.window.unwrap_or((0, 0));
         if windowed && (if self.ascending { time >= end } else { time <= end }) {
             // The area up to the boundary belongs to the previous window.
-            if before != end {
-                let at_border =
-                    previous + (value - previous) * ((end - before) as f64 / (time - before) as f64);
-                self.sum += 0.5 * (at_border + previous) * ((end - before) as f64 / unit);
-                previous = at_border;
-                before = end;
+            if previous_time != end {
+                let boundary_value = previous
+                    + (value - previous) * ((end - previous_time) as f64 / (time - previous_time) as f64);
+                self.sum += 0.5 * (boundary_value + previous) * ((end - previous_time) as f64 / unit);
+                previous = boundary_value;
+                previous_time = end;
             }
             self.out.push(start, Some(Value::Float(self.sum)));
             self.window = Some(self.directed_window(time));
             self.sum = 0.0;
         }
-        self.sum += 0.5 * (value + previous) * (time.wrapping_sub(before) as f64 / unit);
+        self.sum += 0.5 * (value + previous) * (time.wrapping_sub(previous_time) as f64 / unit);
         self.previous = Some((time, Value::Float(value)));
     }
 
     /// Emits the last window of an integral at the end of the series.
     pub fn finish(&mut self) {
         if matches!(self.transform, Transform::Integral { .. })
-            && let (Some((before, _)), Some((start, _))) = (&self.previous, self.window)
-            && *before != start
+            && let (Some((previous_time, _)), Some((start, _))) = (&self.previous, self.window)
+            && *previous_time != start
         {
             self.out.push(start, Some(Value::Float(self.sum)));
         }

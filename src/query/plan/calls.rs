@@ -26,24 +26,24 @@ pub struct CallPlan {
 pub enum CallNode {
     Reduce {
         function: Reduce,
-        from: CallInput,
+        input: CallInput,
         windows: Windows,
         /// Whether each result is stamped with the start of its window.
-        at_window: bool,
+        uses_window_time: bool,
         /// `None` omits empty windows.
         fill: Option<Fill>,
         /// For `top` and `bottom` with tag arguments, the inputs to group by. Only the best point of each
         /// group is a candidate.
-        per: Vec<usize>,
+        group_by: Vec<usize>,
     },
     Transform {
         transform: Transform,
-        from: CallInput,
+        input: CallInput,
         windows: Windows,
     },
     HoltWinters {
-        wanted: HoltWinters,
-        from: CallInput,
+        params: HoltWinters,
+        input: CallInput,
     },
 }
 
@@ -56,11 +56,11 @@ pub enum CallInput {
 
 impl Planner<'_> {
     /// Plans a call and its nested calls. Returns `None` if the call has no input.
-    pub(super) fn call(
+    pub(super) fn plan_call(
         &self,
         call: &Call,
         windows: Windows,
-        selector: bool,
+        is_sole_selector: bool,
         inputs: &mut Inputs,
     ) -> Result<Option<CallPlan>> {
         let integer = |at: usize| match call.args.get(at) {
@@ -100,43 +100,47 @@ impl Planner<'_> {
             }
         };
         if let Some(transform) = transform {
-            let mut wide = windows;
+            let mut widened = windows;
             if let Some(every) = every
                 && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
             {
                 // The first window's result depends on the previous window. InfluxDB reads exactly one extra
                 // window, regardless of the size of a moving average.
                 if self.resolved.compiled.ascending {
-                    if wide.start > MIN_TIME {
-                        wide.start = wide.start.saturating_sub(every).max(MIN_TIME);
+                    if widened.start > MIN_TIME {
+                        widened.start = widened.start.saturating_sub(every).max(MIN_TIME);
                     }
-                } else if wide.end < MAX_TIME {
-                    wide.end = wide.end.saturating_add(every).min(MAX_TIME);
+                } else if widened.end < MAX_TIME {
+                    widened.end = widened.end.saturating_add(every).min(MAX_TIME);
                 }
             }
-            let Some((from, input)) = self.from(argument, wide, inputs)? else { return Ok(None) };
-            if !transform.accepts(input) {
-                return Err(unsupported(name, input));
+            let Some((from, input_type)) = self.plan_argument(argument, widened, inputs)? else {
+                return Ok(None);
+            };
+            if !transform.accepts(input_type) {
+                return Err(unsupported(name, input_type));
             }
-            let output = transform.output(input);
+            let output = transform.output(input_type);
             return Ok(Some(CallPlan {
-                node: CallNode::Transform { transform, from, windows: wide },
+                node: CallNode::Transform { transform, input: from, windows: widened },
                 output,
             }));
         }
         if name.starts_with("holt_winters") {
-            let Some((from, input)) = self.from(argument, windows, inputs)? else { return Ok(None) };
-            if !matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned) {
-                return Err(unsupported(name, input));
+            let Some((from, input_type)) = self.plan_argument(argument, windows, inputs)? else {
+                return Ok(None);
+            };
+            if !matches!(input_type, FieldType::Float | FieldType::Integer | FieldType::Unsigned) {
+                return Err(unsupported(name, input_type));
             }
-            let wanted = HoltWinters {
+            let params = HoltWinters {
                 horizon: integer(1).clamp(0, 1 << 20) as usize,
                 season: integer(2).clamp(0, 1 << 20) as usize,
                 with_fit: name == "holt_winters_with_fit",
                 interval: every.unwrap_or(1),
             };
             return Ok(Some(CallPlan {
-                node: CallNode::HoltWinters { wanted, from },
+                node: CallNode::HoltWinters { params, input: from },
                 output: FieldType::Float,
             }));
         }
@@ -163,36 +167,38 @@ impl Planner<'_> {
             "bottom" => Reduce::Bottom(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
             _ => return Err(QueryError::statement(format!("undefined function {name}()"))),
         };
-        let Some((from, input)) = self.from(argument, windows, inputs)? else { return Ok(None) };
-        if !function.accepts(input) {
-            return Err(unsupported(name, input));
+        let Some((from, input_type)) = self.plan_argument(argument, windows, inputs)? else {
+            return Ok(None);
+        };
+        if !function.accepts(input_type) {
+            return Err(unsupported(name, input_type));
         }
-        let own_times = matches!(function, Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_));
-        let unfilled = own_times || matches!(function, Reduce::Distinct);
-        let mut per = Vec::new();
+        let keeps_point_times = matches!(function, Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_));
+        let unfilled = keeps_point_times || matches!(function, Reduce::Distinct);
+        let mut group_by = Vec::new();
         if matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && call.args.len() > 2 {
             for argument in &call.args[1..call.args.len() - 1] {
                 if let Expr::VarRef(var) = argument {
-                    per.push(inputs.position(&var.name, self.kind(var)));
+                    group_by.push(inputs.get_or_insert(&var.name, self.var_type(var)));
                 }
             }
         }
-        let at_window =
-            !own_times && (matches!(function, Reduce::Distinct) || !selector || windows.interval.is_some());
+        let uses_window_time = !keeps_point_times
+            && (matches!(function, Reduce::Distinct) || !is_sole_selector || windows.interval.is_some());
         let fill = match self.resolved.compiled.fill {
             Fill::None => None,
             _ if unfilled || windows.interval.is_none() => None,
             Fill::Null if matches!(function, Reduce::Count) => Some(Fill::Integer(0)),
             fill => Some(fill),
         };
-        let output = function.output(input);
+        let output = function.output(input_type);
         Ok(Some(CallPlan {
-            node: CallNode::Reduce { function, from, windows, at_window, fill, per },
+            node: CallNode::Reduce { function, input: from, windows, uses_window_time, fill, group_by },
             output,
         }))
     }
 
-    fn from(
+    fn plan_argument(
         &self,
         argument: &Expr,
         windows: Windows,
@@ -200,18 +206,18 @@ impl Planner<'_> {
     ) -> Result<Option<(CallInput, FieldType)>> {
         match argument {
             Expr::VarRef(var) => {
-                let kind = match self.kind(var) {
+                let kind = match self.var_type(var) {
                     Type::Tag => self.tag_argument_type(),
                     kind => kind,
                 };
                 let Some(field_type) = kind.field_type() else { return Ok(None) };
-                Ok(Some((CallInput::Column(inputs.position(&var.name, kind)), field_type)))
+                Ok(Some((CallInput::Column(inputs.get_or_insert(&var.name, kind)), field_type)))
             }
             Expr::Call(call) => {
-                if type_of(argument, &|var| self.kind(var))? == Type::Unknown {
+                if type_of(argument, &|var| self.var_type(var))? == Type::Unknown {
                     return Ok(None);
                 }
-                let Some(inner) = self.call(call, windows, false, inputs)? else { return Ok(None) };
+                let Some(inner) = self.plan_call(call, windows, false, inputs)? else { return Ok(None) };
                 let output = inner.output;
                 Ok(Some((CallInput::Call(Box::new(inner)), output)))
             }
@@ -233,29 +239,31 @@ impl Planner<'_> {
 }
 
 /// Extends `read_range` to cover the windows of a call and its nested calls.
-pub(super) fn widen(node: &CallNode, read: &mut (i64, i64)) {
+pub(super) fn widen_read_range(node: &CallNode, read_range: &mut (i64, i64)) {
     let (windows, from) = match node {
-        CallNode::Reduce { windows, from, .. } | CallNode::Transform { windows, from, .. } => {
+        CallNode::Reduce { windows, input: from, .. } | CallNode::Transform { windows, input: from, .. } => {
             (Some(windows), from)
         }
-        CallNode::HoltWinters { from, .. } => (None, from),
+        CallNode::HoltWinters { input: from, .. } => (None, from),
     };
     if let Some(windows) = windows {
-        read.0 = read.0.min(windows.start);
-        read.1 = read.1.max(windows.end);
+        read_range.0 = read_range.0.min(windows.start);
+        read_range.1 = read_range.1.max(windows.end);
     }
     if let CallInput::Call(inner) = from {
-        widen(&inner.node, read);
+        widen_read_range(&inner.node, read_range);
     }
 }
 
 fn unsupported(name: &str, input: FieldType) -> QueryError {
-    let of = match input {
+    let type_name = match input {
         FieldType::Float => "float",
         FieldType::Integer => "integer",
         FieldType::Unsigned => "unsigned",
         FieldType::Boolean => "boolean",
         FieldType::String => "string",
     };
-    QueryError::UnsupportedType(format!("unsupported {name} iterator type: *query.{of}InterruptIterator"))
+    QueryError::UnsupportedType(format!(
+        "unsupported {name} iterator type: *query.{type_name}InterruptIterator"
+    ))
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use tidemark_influxql::ast::{Expr, Field, SelectStatement};
 
 /// Formats an expression for error messages.
-pub fn text(expr: &Expr) -> String {
+pub fn expr_text(expr: &Expr) -> String {
     expr.to_string()
 }
 
@@ -26,22 +26,22 @@ fn expr_name(expr: &Expr) -> String {
         Expr::Distinct(_) => "distinct".to_string(),
         Expr::Binary(_) => {
             let mut names = Vec::new();
-            names_in(expr, &mut names);
+            collect_names(expr, &mut names);
             names.join("_")
         }
         _ => String::new(),
     }
 }
 
-fn names_in(expr: &Expr, names: &mut Vec<String>) {
+fn collect_names(expr: &Expr, names: &mut Vec<String>) {
     match expr {
         Expr::VarRef(var) => names.push(var.name.clone()),
         Expr::Call(call) => names.push(call.name.clone()),
         Expr::Binary(binary) => {
-            names_in(&binary.left, names);
-            names_in(&binary.right, names);
+            collect_names(&binary.left, names);
+            collect_names(&binary.right, names);
         }
-        Expr::Paren(inner) => names_in(inner, names),
+        Expr::Paren(inner) => collect_names(inner, names),
         _ => {}
     }
 }
@@ -90,7 +90,7 @@ pub fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
         let mut name = expr_name(&field.expr);
         if let Some(&first) = used.get(&name) {
             let mut count = first;
-            let unclashing = loop {
+            let unique_name = loop {
                 let candidate = format!("{name}_{count}");
                 if !used.contains_key(&candidate) {
                     break candidate;
@@ -98,7 +98,7 @@ pub fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
                 count += 1;
             };
             used.insert(name, count + 1);
-            name = unclashing;
+            name = unique_name;
         }
         *used.entry(name.clone()).or_insert(0) += 1;
         names.push(name);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn clashing_names_are_numbered() {
+    fn duplicate_column_names_get_suffixes() {
         check(&[("a", None), ("a", None), ("a", None)], &["time", "a", "a_1", "a_2"]);
         check(&[("a", None), ("b", Some("a")), ("a", None)], &["time", "a_1", "a", "a_2"]);
         check(&[("a", Some("x")), ("x", None), ("x_1", None)], &["time", "x", "x_1", "x_1_1"]);

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
 use tidemark_influxql::time_zone::Zone;
 
-use super::columns::text;
-use super::condition::{self, Bounds, Clock, go_type, reduce};
+use super::columns::expr_text;
+use super::condition::{self, Bounds, TimeContext, go_type, reduce};
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
 use crate::error::{QueryError, Result};
@@ -67,7 +67,7 @@ struct Compiler {
     limit: u64,
     has_target: bool,
     // The remaining members describe the select list.
-    fields: usize,
+    field_count: usize,
     calls: Vec<Call>,
     only_selectors: bool,
     has_distinct: bool,
@@ -79,22 +79,22 @@ impl Compiler {
     fn preprocess(statement: &SelectStatement, now: i64) -> Result<Self> {
         let zone = match &statement.time_zone {
             None => None,
-            Some(name) => match Zone::named(name) {
+            Some(name) => match Zone::from_name(name) {
                 Some(zone) => Some(zone),
                 None => return fail(format!("unable to find time zone {name}")),
             },
         };
-        let clock = Clock { now, zone };
+        let clock = TimeContext { now, zone };
         let (condition, bounds) = match &statement.condition {
             // Avoids copying a long list of OR terms.
-            Some(all) if condition::is_plain(all) => (Some(Arc::clone(all)), Bounds::default()),
-            all => {
-                let (condition, bounds) = condition::split(all.as_deref(), clock)?;
+            Some(clause) if condition::is_simple(clause) => (Some(Arc::clone(clause)), Bounds::default()),
+            clause => {
+                let (condition, bounds) = condition::split(clause.as_deref(), clock)?;
                 condition.iter().try_for_each(condition::validate)?;
                 (condition.map(Arc::new), bounds)
             }
         };
-        let (dimensions, interval) = dimensions(statement, clock)?;
+        let (dimensions, interval) = compile_dimensions(statement, clock)?;
         // Windowed aggregates end at `now` by default. Otherwise they would produce empty windows forever.
         let end_default = if interval.is_some() { now } else { MAX_TIME };
         Ok(Self {
@@ -110,7 +110,7 @@ impl Compiler {
             ascending: statement.ascending(),
             limit: statement.limit,
             has_target: statement.target.is_some(),
-            fields: 0,
+            field_count: 0,
             calls: Vec::new(),
             only_selectors: true,
             has_distinct: false,
@@ -132,9 +132,9 @@ impl Compiler {
                 continue;
             }
             let expr = reduce(&field.expr, None)?;
-            self.fields += 1;
+            self.field_count += 1;
             let mut wildcard_allowed = true;
-            self.expr(&expr, &mut wildcard_allowed)?;
+            self.check_expr(&expr, &mut wildcard_allowed)?;
             let mut expr = expr;
             expr.walk_mut(&mut |expr| {
                 if let Expr::Distinct(name) = expr {
@@ -148,7 +148,7 @@ impl Compiler {
         for source in &statement.sources {
             sources.push(match source {
                 Source::Measurement(measurement) => CompiledSource::Measurement(measurement.clone()),
-                Source::Subquery(inner) => CompiledSource::Subquery(Box::new(self.subquery(inner)?)),
+                Source::Subquery(inner) => CompiledSource::Subquery(Box::new(self.compile_subquery(inner)?)),
             });
         }
         let is_raw = self.calls.is_empty();
@@ -185,7 +185,7 @@ impl Compiler {
         })
     }
 
-    fn subquery(&self, statement: &SelectStatement) -> Result<Compiled> {
+    fn compile_subquery(&self, statement: &SelectStatement) -> Result<Compiled> {
         let mut inner = Self::preprocess(statement, self.now)?;
         if !statement.sort_fields.is_empty() && inner.ascending != self.ascending {
             return fail("subqueries must be ordered in the same direction as the query itself");
@@ -209,7 +209,7 @@ impl Compiler {
     }
 
     fn validate_fields(&self) -> Result<()> {
-        if self.fields == 0 {
+        if self.field_count == 0 {
             return fail("at least 1 non-time field must be queried");
         }
         if let Some(name) = &self.top_bottom
@@ -241,7 +241,7 @@ impl Compiler {
         Ok(())
     }
 
-    fn expr(&mut self, expr: &Expr, wildcard: &mut bool) -> Result<()> {
+    fn check_expr(&mut self, expr: &Expr, wildcard: &mut bool) -> Result<()> {
         match expr {
             Expr::VarRef(_) => {
                 self.has_auxiliary = true;
@@ -267,47 +267,47 @@ impl Compiler {
                     ));
                 }
                 for argument in call.args.iter().filter(|argument| !is_literal(argument)) {
-                    self.expr(argument, wildcard)?;
+                    self.check_expr(argument, wildcard)?;
                 }
                 Ok(())
             }
             Expr::Call(call) => {
                 self.calls.push(call.clone());
-                self.call(call, *wildcard)
+                self.check_call(call, *wildcard)
             }
             Expr::Distinct(name) => {
                 let call = Call { name: "distinct".to_string(), args: vec![Expr::var(name.clone())] };
                 self.calls.push(call.clone());
-                self.distinct(&call.args, false)
+                self.check_distinct(&call.args, false)
             }
             Expr::Binary(binary) => {
                 *wildcard = false;
                 debug_assert!(binary.op != BinaryOp::And || !binary.op.is_comparison());
                 match (is_literal(&binary.left), is_literal(&binary.right)) {
                     (true, true) => fail("cannot perform a binary expression on two literals"),
-                    (true, false) => self.expr(&binary.right, wildcard),
-                    (false, true) => self.expr(&binary.left, wildcard),
+                    (true, false) => self.check_expr(&binary.right, wildcard),
+                    (false, true) => self.check_expr(&binary.left, wildcard),
                     (false, false) => {
-                        self.expr(&binary.left, wildcard)?;
-                        self.expr(&binary.right, wildcard)
+                        self.check_expr(&binary.left, wildcard)?;
+                        self.check_expr(&binary.right, wildcard)
                     }
                 }
             }
-            Expr::Paren(inner) => self.expr(inner, wildcard),
+            Expr::Paren(inner) => self.check_expr(inner, wildcard),
             _ => fail("field must contain at least one variable"),
         }
     }
 
     /// Checks a nested call, where `distinct` is allowed.
-    fn nested(&mut self, expr: &Expr, wildcard: bool) -> Result<()> {
+    fn check_nested(&mut self, expr: &Expr, wildcard: bool) -> Result<()> {
         match expr {
-            Expr::Call(call) if call.name == "distinct" => self.distinct(&call.args, true),
-            Expr::Distinct(name) => self.distinct(&[Expr::var(name.clone())], true),
-            other => self.expr(other, &mut wildcard.clone()),
+            Expr::Call(call) if call.name == "distinct" => self.check_distinct(&call.args, true),
+            Expr::Distinct(name) => self.check_distinct(&[Expr::var(name.clone())], true),
+            other => self.check_expr(other, &mut wildcard.clone()),
         }
     }
 
-    fn symbol(&mut self, name: &str, field: &Expr, wildcard: bool) -> Result<()> {
+    fn check_field_argument(&mut self, name: &str, field: &Expr, wildcard: bool) -> Result<()> {
         match field {
             Expr::VarRef(_) => Ok(()),
             Expr::Wildcard(_) => {
@@ -328,18 +328,18 @@ impl Compiler {
         }
     }
 
-    fn call(&mut self, call: &Call, wildcard: bool) -> Result<()> {
+    fn check_call(&mut self, call: &Call, wildcard: bool) -> Result<()> {
         let (name, args) = (call.name.as_str(), call.args.as_slice());
         match name {
             "percentile" => {
-                exactly(name, args, 2)?;
+                check_arg_count(name, args, 2)?;
                 if !matches!(args[1], Expr::Integer(_) | Expr::Number(_)) {
                     return fail("expected float argument in percentile()");
                 }
-                self.symbol(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard)
             }
             "sample" => {
-                exactly(name, args, 2)?;
+                check_arg_count(name, args, 2)?;
                 match args[1] {
                     Expr::Integer(size) if size <= 0 => {
                         return fail(format!("sample window must be greater than 1, got {size}"));
@@ -347,26 +347,26 @@ impl Compiler {
                     Expr::Integer(_) => {}
                     _ => return fail("expected integer argument in sample()"),
                 }
-                self.symbol(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard)
             }
-            "distinct" => self.distinct(args, false),
-            "top" | "bottom" => self.top_bottom(call),
+            "distinct" => self.check_distinct(args, false),
+            "top" | "bottom" => self.check_top_bottom(call),
             "derivative" | "non_negative_derivative" | "elapsed" => {
-                between(name, args, 1, 2)?;
+                check_arg_count_range(name, args, 1, 2)?;
                 if let Some(unit) = args.get(1) {
-                    positive_duration(
+                    check_positive_duration(
                         unit,
                         &format!("second argument to {name} must be a duration, got {}", go_type(unit)),
                     )?;
                 }
-                self.transformed(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard)
             }
             "difference" | "non_negative_difference" | "cumulative_sum" => {
-                exactly(name, args, 1)?;
-                self.transformed(name, args, wildcard)
+                check_arg_count(name, args, 1)?;
+                self.check_transform_argument(name, args, wildcard)
             }
             "moving_average" => {
-                exactly(name, args, 2)?;
+                check_arg_count(name, args, 2)?;
                 match &args[1] {
                     Expr::Integer(size) if *size <= 1 => {
                         return fail(format!("moving_average window must be greater than 1, got {size}"));
@@ -379,38 +379,38 @@ impl Compiler {
                         ));
                     }
                 }
-                self.transformed(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard)
             }
             "exponential_moving_average"
             | "double_exponential_moving_average"
             | "triple_exponential_moving_average"
             | "relative_strength_index"
             | "triple_exponential_derivative" => {
-                between(name, args, 2, 4)?;
+                check_arg_count_range(name, args, 2, 4)?;
                 let hold_min = if name == "triple_exponential_derivative" { 1 } else { 0 };
-                technical(name, args, hold_min, &["exponential", "simple"])?;
-                self.transformed(name, args, wildcard)
+                check_technical_args(name, args, hold_min, &["exponential", "simple"])?;
+                self.check_transform_argument(name, args, wildcard)
             }
             "kaufmans_efficiency_ratio" | "kaufmans_adaptive_moving_average" => {
-                between(name, args, 2, 3)?;
-                technical(name, args, 0, &[])?;
-                self.transformed(name, args, wildcard)
+                check_arg_count_range(name, args, 2, 3)?;
+                check_technical_args(name, args, 0, &[])?;
+                self.check_transform_argument(name, args, wildcard)
             }
             "chande_momentum_oscillator" => {
-                between(name, args, 2, 4)?;
-                technical(name, args, 0, &["none", "exponential", "simple"])?;
-                self.transformed(name, args, wildcard)
+                check_arg_count_range(name, args, 2, 4)?;
+                check_technical_args(name, args, 0, &["none", "exponential", "simple"])?;
+                self.check_transform_argument(name, args, wildcard)
             }
             "integral" => {
-                between(name, args, 1, 2)?;
+                check_arg_count_range(name, args, 1, 2)?;
                 if let Some(unit) = args.get(1) {
-                    positive_duration(unit, "second argument must be a duration")?;
+                    check_positive_duration(unit, "second argument must be a duration")?;
                 }
                 self.only_selectors = false;
-                self.symbol(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard)
             }
             "holt_winters" | "holt_winters_with_fit" => {
-                exactly(name, args, 3)?;
+                check_arg_count(name, args, 3)?;
                 match args[1] {
                     Expr::Integer(n) if n <= 0 => {
                         return fail(format!("second arg to {name} must be greater than 0, got {n}"));
@@ -432,24 +432,26 @@ impl Compiler {
                 if self.interval.is_none() {
                     return fail(format!("{name} aggregate requires a GROUP BY interval"));
                 }
-                self.nested(&args[0], wildcard)
+                self.check_nested(&args[0], wildcard)
             }
             "max" | "min" | "first" | "last" | "count" | "sum" | "mean" | "median" | "mode" | "stddev"
             | "spread" => {
                 if !matches!(name, "max" | "min" | "first" | "last") {
                     self.only_selectors = false;
                 }
-                exactly(name, args, 1)?;
+                check_arg_count(name, args, 1)?;
                 if name == "count" {
                     match &args[0] {
                         Expr::Call(inner) if inner.name == "distinct" => {
-                            return self.distinct(&inner.args, true);
+                            return self.check_distinct(&inner.args, true);
                         }
-                        Expr::Distinct(inner) => return self.distinct(&[Expr::var(inner.clone())], true),
+                        Expr::Distinct(inner) => {
+                            return self.check_distinct(&[Expr::var(inner.clone())], true);
+                        }
                         _ => {}
                     }
                 }
-                self.symbol(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard)
             }
             _ => fail(format!("undefined function {name}()")),
         }
@@ -457,25 +459,25 @@ impl Compiler {
 
     /// Checks the argument of a transformation, which must be a call with GROUP BY time() and a field without
     /// it.
-    fn transformed(&mut self, name: &str, args: &[Expr], wildcard: bool) -> Result<()> {
+    fn check_transform_argument(&mut self, name: &str, args: &[Expr], wildcard: bool) -> Result<()> {
         self.only_selectors = false;
         match &args[0] {
             call @ Expr::Call(_) => {
                 if self.interval.is_none() {
                     return fail(format!("{name} aggregate requires a GROUP BY interval"));
                 }
-                self.nested(call, wildcard)
+                self.check_nested(call, wildcard)
             }
             field => {
                 if self.interval.is_some() && !self.inherited_interval {
                     return fail(format!("aggregate function required inside the call to {name}"));
                 }
-                self.symbol(name, field, wildcard)
+                self.check_field_argument(name, field, wildcard)
             }
         }
     }
 
-    fn distinct(&mut self, args: &[Expr], nested: bool) -> Result<()> {
+    fn check_distinct(&mut self, args: &[Expr], nested: bool) -> Result<()> {
         match args {
             [] => return fail("distinct function requires at least one argument"),
             [Expr::VarRef(_)] => {}
@@ -487,7 +489,7 @@ impl Compiler {
         Ok(())
     }
 
-    fn top_bottom(&mut self, call: &Call) -> Result<()> {
+    fn check_top_bottom(&mut self, call: &Call) -> Result<()> {
         let (name, args) = (call.name.as_str(), call.args.as_slice());
         if let Some(other) = &self.top_bottom {
             return fail(format!("selector function {other}() cannot be combined with other functions"));
@@ -512,24 +514,27 @@ impl Compiler {
             }
             Expr::Integer(_) => {}
             other => {
-                return fail(format!("expected integer as last argument in {name}(), found {}", text(other)));
+                return fail(format!(
+                    "expected integer as last argument in {name}(), found {}",
+                    expr_text(other)
+                ));
             }
         }
         if !matches!(args[0], Expr::VarRef(_)) {
             return fail(format!(
                 "expected first argument to be a field in {name}(), found {}",
-                text(&args[0])
+                expr_text(&args[0])
             ));
         }
         for argument in &args[1..args.len() - 1] {
             if !matches!(argument, Expr::VarRef(_)) {
                 return fail(format!(
                     "only fields or tags are allowed in {name}(), found {}",
-                    text(argument)
+                    expr_text(argument)
                 ));
             }
             if !self.has_target {
-                self.fields += 1;
+                self.field_count += 1;
                 self.has_auxiliary = true;
             }
         }
@@ -552,14 +557,14 @@ fn is_literal(expr: &Expr) -> bool {
     )
 }
 
-fn exactly(name: &str, args: &[Expr], expected: usize) -> Result<()> {
+fn check_arg_count(name: &str, args: &[Expr], expected: usize) -> Result<()> {
     if args.len() == expected {
         return Ok(());
     }
     fail(format!("invalid number of arguments for {name}, expected {expected}, got {}", args.len()))
 }
 
-fn between(name: &str, args: &[Expr], min: usize, max: usize) -> Result<()> {
+fn check_arg_count_range(name: &str, args: &[Expr], min: usize, max: usize) -> Result<()> {
     if (min..=max).contains(&args.len()) {
         return Ok(());
     }
@@ -569,18 +574,18 @@ fn between(name: &str, args: &[Expr], min: usize, max: usize) -> Result<()> {
     ))
 }
 
-fn positive_duration(unit: &Expr, otherwise: &str) -> Result<()> {
+fn check_positive_duration(unit: &Expr, type_error: &str) -> Result<()> {
     match unit {
         Expr::Duration(unit) if *unit <= 0 => {
-            fail(format!("duration argument must be positive, got {}", text(&Expr::Duration(*unit))))
+            fail(format!("duration argument must be positive, got {}", expr_text(&Expr::Duration(*unit))))
         }
         Expr::Duration(_) => Ok(()),
-        _ => fail(otherwise),
+        _ => fail(type_error),
     }
 }
 
 /// Checks the period, hold period and warmup type of a technical analysis function.
-fn technical(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Result<()> {
+fn check_technical_args(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Result<()> {
     match args[1] {
         Expr::Integer(period) if period < 1 => {
             return fail(format!("{name} period must be greater than or equal to 1"));
@@ -608,9 +613,9 @@ fn technical(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Resu
 }
 
 /// Returns the GROUP BY tags and the time interval, if any.
-fn dimensions(
+fn compile_dimensions(
     statement: &SelectStatement,
-    clock: Clock,
+    clock: TimeContext,
 ) -> Result<(Vec<tidemark_influxql::ast::Dimension>, Option<Interval>)> {
     let mut interval = None;
     let mut dimensions = Vec::with_capacity(statement.dimensions.len());
@@ -653,7 +658,7 @@ fn reduce_dimension(expr: &Expr) -> Result<Expr> {
     reduce(expr, None)
 }
 
-fn window_offset(offset: &Expr, every: i64, clock: Clock) -> Result<i64> {
+fn window_offset(offset: &Expr, every: i64, clock: TimeContext) -> Result<i64> {
     let every = every.max(1);
     Ok(match offset {
         Expr::Duration(offset) => offset % every,

@@ -5,7 +5,7 @@
 use tidemark_influxql::ast::{BinaryOp, Call, Expr};
 use tidemark_influxql::time_zone::Zone;
 
-use super::columns::text;
+use super::columns::expr_text;
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
 use crate::error::{QueryError, Result};
@@ -19,24 +19,24 @@ pub struct Bounds {
 
 impl Bounds {
     fn intersect(self, other: Self) -> Self {
-        let both = |a: Option<i64>, b: Option<i64>, pick: fn(i64, i64) -> i64| match (a, b) {
+        let combine = |a: Option<i64>, b: Option<i64>, pick: fn(i64, i64) -> i64| match (a, b) {
             (Some(a), Some(b)) => Some(pick(a, b)),
             (a, b) => a.or(b),
         };
-        Self { min: both(self.min, other.min, i64::max), max: both(self.max, other.max, i64::min) }
+        Self { min: combine(self.min, other.min, i64::max), max: combine(self.max, other.max, i64::min) }
     }
 }
 
 /// The context for evaluating time expressions: the value of `now()` and the zone for literals without an
 /// offset.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct TimeContext {
     pub now: i64,
     pub zone: Option<Zone>,
 }
 
 /// Splits a condition into its non-time part and its time range.
-pub fn split(condition: Option<&Expr>, clock: Clock) -> Result<(Option<Expr>, Bounds)> {
+pub fn split(condition: Option<&Expr>, clock: TimeContext) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         None => Ok((None, Bounds::default())),
         Some(condition) => split_expr(condition, clock),
@@ -45,10 +45,10 @@ pub fn split(condition: Option<&Expr>, clock: Clock) -> Result<(Option<Expr>, Bo
 
 /// Returns whether the condition only compares names other than `time` with literals. [`split`] returns such
 /// a condition unchanged.
-pub fn is_plain(condition: &Expr) -> bool {
+pub fn is_simple(condition: &Expr) -> bool {
     let Expr::Binary(binary) = condition else { return false };
     match binary.op {
-        BinaryOp::And | BinaryOp::Or => is_plain(&binary.left) && is_plain(&binary.right),
+        BinaryOp::And | BinaryOp::Or => is_simple(&binary.left) && is_simple(&binary.right),
         BinaryOp::Equal
         | BinaryOp::NotEqual
         | BinaryOp::Less
@@ -67,7 +67,7 @@ pub fn is_plain(condition: &Expr) -> bool {
     }
 }
 
-fn split_expr(condition: &Expr, clock: Clock) -> Result<(Option<Expr>, Bounds)> {
+fn split_expr(condition: &Expr, clock: TimeContext) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
             let (left, left_time) = split_expr(&binary.left, clock)?;
@@ -102,11 +102,11 @@ fn split_expr(condition: &Expr, clock: Clock) -> Result<(Option<Expr>, Bounds)> 
             Ok((expr.map(|expr| Expr::Paren(Box::new(expr))), time))
         }
         Expr::Boolean(_) => Ok((Some(condition.clone()), Bounds::default())),
-        other => Err(QueryError::statement(format!("invalid condition expression: {}", text(other)))),
+        other => Err(QueryError::statement(format!("invalid condition expression: {}", expr_text(other)))),
     }
 }
 
-fn time_range(op: BinaryOp, value: &Expr, clock: Clock) -> Result<Bounds> {
+fn time_range(op: BinaryOp, value: &Expr, clock: TimeContext) -> Result<Bounds> {
     let mut value = value.clone();
     if let Expr::String(text) = &value
         && is_time_literal(text)
@@ -170,7 +170,7 @@ pub fn validate(condition: &Expr) -> Result<()> {
             if !is_math_function(name) {
                 return Err(QueryError::statement(format!(
                     "invalid function call in condition: {}",
-                    text(condition)
+                    expr_text(condition)
                 )));
             }
             let expected = math_argument_count(name);
@@ -191,7 +191,7 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
 }
 
 /// Folds constant expressions. Also evaluates `now()` if `clock` is given.
-pub fn reduce(expr: &Expr, clock: Option<Clock>) -> Result<Expr> {
+pub fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
             if let Some(clock) = clock
@@ -207,7 +207,7 @@ pub fn reduce(expr: &Expr, clock: Option<Clock>) -> Result<Expr> {
             let all_numbers = !args.is_empty()
                 && args.iter().all(|a| matches!(a, Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_)));
             let call = Expr::call(call.name.clone(), args);
-            if all_numbers && let Some(value) = super::eval::constant(&call) {
+            if all_numbers && let Some(value) = super::eval::eval_constant(&call) {
                 return Ok(value);
             }
             call
@@ -319,7 +319,7 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
         (
             Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
             Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
-        ) => super::eval::constant(&Expr::binary(op, left.clone(), right.clone())),
+        ) => super::eval::eval_constant(&Expr::binary(op, left.clone(), right.clone())),
         _ => None,
     })
 }
@@ -331,9 +331,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_of_comparisons_with_literals_alone_is_known_to_stay_as_it_is() {
-        let clock = Clock { now: 1, zone: None };
-        for (text, is_left) in [
+    fn simple_conditions_are_unchanged_by_split() {
+        let clock = TimeContext { now: 1, zone: None };
+        for (text, expect_simple) in [
             ("a = 'x' OR b != 'y' AND c =~ /z/ OR v > 1 AND v <= 2.5", true),
             ("host = 'h' OR day = '2016-01-01'", true),
             ("(a = 'x' OR b = 'y')", false),
@@ -346,8 +346,8 @@ mod tests {
             ("a AND b = 'x'", false),
         ] {
             let condition = parse_expr(text).expect("parses");
-            assert_eq!(is_plain(&condition), is_left, "{text}");
-            if is_left {
+            assert_eq!(is_simple(&condition), expect_simple, "{text}");
+            if expect_simple {
                 assert_eq!(validate(&condition), Ok(()));
                 assert_eq!(
                     split(Some(&condition), clock),

@@ -60,7 +60,7 @@ pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Resul
         return Ok(found);
     }
     let unsupported =
-        || QueryError::statement(format!("unsupported expression: {}", super::columns::text(expr)));
+        || QueryError::statement(format!("unsupported expression: {}", super::columns::expr_text(expr)));
     Ok(match expr {
         Expr::Paren(inner) => scan_expr(inner, leaf)?,
         Expr::Binary(binary) => {
@@ -120,7 +120,7 @@ pub fn scan_op(op: BinaryOp) -> Option<ScanOp> {
 }
 
 /// Evaluates an expression of literals. Returns `None` if the result is null or a string.
-pub fn constant(expr: &Expr) -> Option<Expr> {
+pub fn eval_constant(expr: &Expr) -> Option<Expr> {
     let compiled = ColumnExpr::compile(expr, Division::Float, &|_| None).ok()?;
     let column = compiled.evaluate(&[0], &[]);
     if !column.is_present(0) {

@@ -14,19 +14,19 @@ pub struct Input {
 #[derive(Default)]
 pub struct Inputs {
     pub list: Vec<Input>,
-    at: HashMap<Input, usize>,
+    positions: HashMap<Input, usize>,
 }
 
 impl Inputs {
-    pub fn known(&self, name: &str, kind: Type) -> Option<usize> {
-        self.at.get(&Input { name: name.to_string(), kind }).copied()
+    pub fn get(&self, name: &str, kind: Type) -> Option<usize> {
+        self.positions.get(&Input { name: name.to_string(), kind }).copied()
     }
 
     /// Returns the index of an input, adding the input if it is new.
-    pub fn position(&mut self, name: &str, kind: Type) -> usize {
+    pub fn get_or_insert(&mut self, name: &str, kind: Type) -> usize {
         let input = Input { name: name.to_string(), kind };
         let next = self.list.len();
-        let at = *self.at.entry_ref(&input).or_insert(next);
+        let at = *self.positions.entry_ref(&input).or_insert(next);
         if at == next {
             self.list.push(input);
         }

@@ -35,16 +35,19 @@ use super::control::Control;
 use super::error::Result;
 use super::functions::fill::fill_value;
 use super::window::Windows;
-use calls::widen;
-use columns::{column_names, field_name, output_fields, text};
+use calls::widen_read_range;
+use columns::{column_names, expr_text, field_name, output_fields};
 use eval::ColumnExpr;
 use inputs::{Input, Inputs};
 use partials::Partials;
-use placeholders::with_stand_ins;
+use placeholders::with_placeholders;
 use pushdown::{Prefix, push_down_limit};
-use rewrite::{MeasurementAt, Resolved, ResolvedSource, calls_in, refs_in, type_at, type_in};
+use rewrite::{
+    Resolved, ResolvedMeasurement, ResolvedSource, collect_calls, collect_refs, type_in_schema,
+    type_in_sources,
+};
 use types::{Type, is_selector};
-use where_clause::{split_condition, typed};
+use where_clause::{split_condition, with_field_types};
 
 pub use calls::{CallInput, CallNode, CallPlan};
 
@@ -79,9 +82,9 @@ pub struct Plan {
     pub slimit: u64,
     pub soffset: u64,
     /// For a regrouped subquery with calls, the most rows that the outer query reads from each of its series.
-    pub gathered_rows_max: u64,
+    pub regrouped_rows_max: u64,
     /// The inclusive time range to read. It can exceed the query's range because some calls look back.
-    pub read: (i64, i64),
+    pub read_range: (i64, i64),
     /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
     pub partials: Option<Partials>,
     /// Whether no selected field has a known type, in which case the result is empty.
@@ -97,7 +100,7 @@ pub enum PlannedSource {
 /// The scan of one measurement.
 #[derive(Debug, Clone)]
 pub struct MeasurementScan {
-    pub at: MeasurementAt,
+    pub measurement: ResolvedMeasurement,
     pub series: Option<TagFilter>,
     pub rows: Option<ScanExpr>,
     pub columns: Vec<ScanColumn>,
@@ -135,15 +138,15 @@ pub enum Output {
 
 impl Plan {
     /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
-    pub fn is_gathered(&self) -> bool {
+    pub fn is_regrouped(&self) -> bool {
         self.outer_dimensions < self.dimensions.len()
     }
 
     /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
     /// windows count too, and a range of years has millions of them.
-    pub fn rows_wanted(&self) -> u64 {
+    pub fn rows_needed(&self) -> u64 {
         match self.limit {
-            _ if self.is_gathered() => self.gathered_rows_max,
+            _ if self.is_regrouped() => self.regrouped_rows_max,
             0 => u64::MAX,
             limit => limit.saturating_add(self.offset),
         }
@@ -187,8 +190,8 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     /// Charges one planning step over `fields` fields to the yield budget.
-    async fn spent(&self, fields: usize) -> Result<()> {
-        self.control.spent(FIELD_NS * fields as u64).await
+    async fn charge(&self, fields: usize) -> Result<()> {
+        self.control.charge(FIELD_NS * fields as u64).await
     }
 
     /// Plans one SELECT. `outer_tags` lists the tags that the outer query reads; they are output after the
@@ -197,21 +200,21 @@ impl Planner<'_> {
         &self,
         dimensions: Vec<String>,
         outer_dimensions: usize,
-        wanted_tags: &[String],
+        outer_tags: &[String],
     ) -> Result<Plan> {
         let resolved = self.resolved;
         let compiled = &resolved.compiled;
         for field in &resolved.fields {
             // Type errors in the select list are reported even if no data matches.
             resolved.type_of(&field.expr)?;
-            self.spent(1).await?;
+            self.charge(1).await?;
         }
         let mut statement = compiled.statement.clone();
         statement.fields.clone_from(&resolved.fields);
         let fields = output_fields(&statement);
-        self.spent(2 * fields.len()).await?;
+        self.charge(2 * fields.len()).await?;
         let names = column_names(&fields, None);
-        self.spent(fields.len()).await?;
+        self.charge(fields.len()).await?;
         let windows = Windows {
             interval: compiled.interval,
             zone: compiled.zone,
@@ -222,49 +225,49 @@ impl Planner<'_> {
         let mut found_calls: Vec<&Expr> = Vec::new();
         let mut refs: Vec<&VarRef> = Vec::new();
         for field in &fields {
-            calls_in(&field.expr, &mut found_calls);
-            refs_in(&field.expr, &mut refs);
+            collect_calls(&field.expr, &mut found_calls);
+            collect_refs(&field.expr, &mut refs);
         }
         let point_tags = self.point_tags(&dimensions);
         refs.extend(&point_tags);
         let mut call_exprs: Vec<&Expr> = Vec::new();
-        let mut calls_at: HashMap<String, Vec<usize>> = HashMap::new();
+        let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
         for expr in found_calls {
-            let same_text = calls_at.entry(text(expr)).or_default();
+            let same_text = calls_by_text.entry(expr_text(expr)).or_default();
             if !same_text.iter().any(|at| call_exprs[*at] == expr) {
                 same_text.push(call_exprs.len());
                 call_exprs.push(expr);
             }
-            self.spent(1).await?;
+            self.charge(1).await?;
         }
         refs.sort();
         refs.dedup();
-        self.spent(refs.len()).await?;
+        self.charge(refs.len()).await?;
         let mut inputs = Inputs::default();
         // The auxiliary columns are the first inputs, in the same order.
         for var in &refs {
-            inputs.position(&var.name, self.kind(var));
-            self.spent(1).await?;
+            inputs.get_or_insert(&var.name, self.var_type(var));
+            self.charge(1).await?;
         }
         let mut aux: Vec<usize> = (0..inputs.list.len()).collect();
         let own_aux = aux.len();
-        let selector =
+        let is_sole_selector =
             call_exprs.len() == 1 && matches!(call_exprs[0], Expr::Call(call) if is_selector(&call.name));
         let mut calls = Vec::new();
         let mut call_positions: Vec<Option<usize>> = Vec::new();
         for expr in &call_exprs {
             let Expr::Call(call) = expr else { continue };
-            self.spent(1).await?;
+            self.charge(1).await?;
             if resolved.type_of(expr)? == Type::Unknown {
                 call_positions.push(None);
                 continue;
             }
-            let planned = self.call(call, windows, selector, &mut inputs)?;
+            let planned = self.plan_call(call, windows, is_sole_selector, &mut inputs)?;
             call_positions.push(planned.is_some().then_some(calls.len()));
             calls.extend(planned);
         }
         let is_null = if call_exprs.is_empty() {
-            !refs.iter().any(|var| self.kind(var) != Type::Unknown)
+            !refs.iter().any(|var| self.var_type(var) != Type::Unknown)
         } else {
             calls.is_empty()
         };
@@ -273,42 +276,42 @@ impl Planner<'_> {
         let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
         let slot = |expr: &Expr| -> Option<Option<usize>> {
             if let Expr::Call(_) = expr
-                && let Some(at) = calls_at.get(&text(expr))
+                && let Some(at) = calls_by_text.get(&expr_text(expr))
                 && let Some(at) = at.iter().find(|at| call_exprs[**at] == expr)
             {
                 return Some(call_positions[*at]);
             }
             if let Expr::VarRef(var) = expr {
-                let kind = self.kind(var);
-                let at = inputs.known(&var.name, kind).filter(|at| *at < own_aux)?;
+                let kind = self.var_type(var);
+                let at = inputs.get(&var.name, kind).filter(|at| *at < own_aux)?;
                 return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + at));
             }
             None
         };
-        let stand_ins = self.stand_ins(&call_exprs, &call_positions)?;
-        let shown: Cow<'_, [Field]> = match stand_ins.is_empty() {
+        let placeholders = self.placeholders(&call_exprs, &call_positions)?;
+        let substituted: Cow<'_, [Field]> = match placeholders.is_empty() {
             true => Cow::Borrowed(&fields),
-            false => Cow::Owned(fields.iter().map(|field| with_stand_ins(field, &stand_ins)).collect()),
+            false => Cow::Owned(fields.iter().map(|field| with_placeholders(field, &placeholders)).collect()),
         };
-        let mut outputs = Vec::with_capacity(fields.len() + wanted_tags.len());
-        for field in shown.iter() {
+        let mut outputs = Vec::with_capacity(fields.len() + outer_tags.len());
+        for field in substituted.iter() {
             outputs.push(match slot(field.expr.unparenthesized()) {
                 Some(Some(at)) if at < calls.len() => Output::Call(at),
                 Some(Some(at)) => Output::Aux(at - calls.len()),
                 Some(None) => Output::Absent,
                 None => Output::Computed(Box::new(ColumnExpr::compile(&field.expr, Division::Float, &slot)?)),
             });
-            self.spent(1).await?;
+            self.charge(1).await?;
         }
         outputs.extend(point_tags.iter().filter_map(|tag| {
-            let input = inputs.known(&tag.name, Type::Tag)?;
+            let input = inputs.get(&tag.name, Type::Tag)?;
             aux.iter().position(|at| *at == input).map(Output::Aux)
         }));
-        for tag in wanted_tags {
+        for tag in outer_tags {
             outputs.push(match dimensions.iter().position(|dimension| dimension == tag) {
                 Some(at) => Output::Dimension(at),
                 None if call_exprs.is_empty() => {
-                    let input = inputs.position(tag, Type::Tag);
+                    let input = inputs.get_or_insert(tag, Type::Tag);
                     Output::Tag(aux.iter().position(|at| *at == input).unwrap_or_else(|| {
                         aux.push(input);
                         aux.len() - 1
@@ -318,30 +321,30 @@ impl Planner<'_> {
             });
         }
 
-        let mut read = (compiled.start, compiled.end);
+        let mut read_range = (compiled.start, compiled.end);
         for call in &calls {
-            widen(&call.node, &mut read);
+            widen_read_range(&call.node, &mut read_range);
         }
         let mut sources = Vec::with_capacity(resolved.sources.len());
         for source in &resolved.sources {
             match source {
                 ResolvedSource::Measurement(at) => {
-                    if let Some(scan) = self.measurement(at, &inputs.list).await? {
+                    if let Some(scan) = self.plan_measurement(at, &inputs.list).await? {
                         sources.push(PlannedSource::Measurement(Box::new(scan)));
                     }
                 }
                 ResolvedSource::Subquery(inner) => {
                     // Boxed, because subqueries nest.
-                    let planned = Box::pin(self.subquery(inner, &inputs.list, &dimensions, read));
-                    if let Some(read) = planned.await? {
-                        sources.push(PlannedSource::Subquery(Box::new(read)));
+                    let planned = Box::pin(self.plan_subquery(inner, &inputs.list, &dimensions, read_range));
+                    if let Some(read_range) = planned.await? {
+                        sources.push(PlannedSource::Subquery(Box::new(read_range)));
                     }
                 }
             }
         }
-        self.spent(inputs.list.len() + calls.len()).await?;
+        self.charge(inputs.list.len() + calls.len()).await?;
         Ok(Plan {
-            partials: Partials::of(&calls, &aux, &inputs.list, &sources, read, windows),
+            partials: Partials::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
             inputs: inputs.list,
             dimensions,
             outer_dimensions,
@@ -360,8 +363,8 @@ impl Planner<'_> {
             offset: statement.offset,
             slimit: statement.slimit,
             soffset: statement.soffset,
-            gathered_rows_max: u64::MAX,
-            read,
+            regrouped_rows_max: u64::MAX,
+            read_range,
             is_null,
         })
     }
@@ -380,7 +383,7 @@ impl Planner<'_> {
             }
             for argument in &call.args[1..call.args.len() - 1] {
                 if let Expr::VarRef(var) = argument
-                    && self.kind(var) == Type::Tag
+                    && self.var_type(var) == Type::Tag
                     && !dimensions.contains(&var.name)
                     && !tags.contains(&var)
                 {
@@ -391,20 +394,20 @@ impl Planner<'_> {
         tags
     }
 
-    fn kind(&self, var: &VarRef) -> Type {
-        let kind = type_in(&self.resolved.sources, var);
+    fn var_type(&self, var: &VarRef) -> Type {
+        let kind = type_in_sources(&self.resolved.sources, var);
         // `::field` never means a tag.
         if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
     }
 
     /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it. A
     /// call whose result type is independent of its input, such as `mean(missing)`, is filled like any other.
-    fn stand_ins<'e>(
+    fn placeholders<'e>(
         &self,
         calls: &[&'e Expr],
         positions: &[Option<usize>],
     ) -> Result<Vec<(&'e Expr, Expr)>> {
-        let mut found = Vec::new();
+        let mut placeholders = Vec::new();
         for (expr, _) in calls.iter().zip(positions).filter(|(_, position)| position.is_none()) {
             let field_type = match self.resolved.type_of(expr)? {
                 Type::Tag => Some(FieldType::Float),
@@ -417,25 +420,29 @@ impl Planner<'_> {
                 Some(Value::Unsigned(value)) => Expr::Unsigned(value),
                 _ => continue,
             };
-            found.push((*expr, literal));
+            placeholders.push((*expr, literal));
         }
-        Ok(found)
+        Ok(placeholders)
     }
 
     /// Plans the scan of a measurement. Returns `None` if it has none of the requested fields or no series
     /// can match.
-    async fn measurement(&self, at: &MeasurementAt, inputs: &[Input]) -> Result<Option<MeasurementScan>> {
+    async fn plan_measurement(
+        &self,
+        measurement: &ResolvedMeasurement,
+        inputs: &[Input],
+    ) -> Result<Option<MeasurementScan>> {
         let mut columns = Vec::new();
         let mut positions = Vec::with_capacity(inputs.len());
         let mut has_field = false;
         for input in inputs {
-            let there = type_at(&at.schema, &input.name);
-            let is_field = at
+            let local_type = type_in_schema(&measurement.schema, &input.name);
+            let is_field = measurement
                 .schema
                 .fields
                 .binary_search_by(|(name, _)| name.as_slice().cmp(input.name.as_bytes()))
                 .is_ok();
-            let column = match (input.kind, there) {
+            let column = match (input.kind, local_type) {
                 (Type::Unknown, _) => None,
                 (Type::Tag, _) => Some(ScanColumn::Tag { name: input.name.clone().into_bytes() }),
                 (kind, _) if is_field => kind.field_type().map(|as_type| ScanColumn::Field {
@@ -451,7 +458,7 @@ impl Planner<'_> {
                 columns.push(column);
                 columns.len() - 1
             }));
-            self.spent(1).await?;
+            self.charge(1).await?;
         }
         if !has_field {
             return Ok(None);
@@ -459,23 +466,23 @@ impl Planner<'_> {
         let (series, rows) = match &self.resolved.compiled.condition {
             None => (None, None),
             Some(condition) => {
-                let typed = typed(condition, &self.resolved.sources);
-                self.control.between_steps().await?;
-                split_condition(&typed, at)?
+                let typed = with_field_types(condition, &self.resolved.sources);
+                self.control.yield_if_due().await?;
+                split_condition(&typed, measurement)?
             }
         };
         if series == Some(TagFilter::Constant(false)) {
             return Ok(None);
         }
-        Ok(Some(MeasurementScan { at: at.clone(), series, rows, columns, positions }))
+        Ok(Some(MeasurementScan { measurement: measurement.clone(), series, rows, columns, positions }))
     }
 
-    async fn subquery(
+    async fn plan_subquery(
         &self,
         inner: &Resolved,
         inputs: &[Input],
         dimensions: &[String],
-        read: (i64, i64),
+        read_range: (i64, i64),
     ) -> Result<Option<SubqueryRead>> {
         // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
         // OFFSET can ignore its own tags, because the result is the same: all series of an outer tag set, in
@@ -485,39 +492,39 @@ impl Planner<'_> {
             && (statement.limit, statement.offset) == (0, 0)
             && inner.sources.iter().all(|source| matches!(source, ResolvedSource::Measurement(_)));
         let mut inner_dimensions = dimensions.to_vec();
-        let mut own: Vec<String> = inner
+        let mut inner_only: Vec<String> = inner
             .dimensions
             .iter()
-            .filter(|own| !is_ungrouped && !dimensions.contains(own))
+            .filter(|inner_only| !is_ungrouped && !dimensions.contains(inner_only))
             .cloned()
             .collect();
-        own.sort();
-        own.dedup();
-        inner_dimensions.extend(own);
+        inner_only.sort();
+        inner_only.dedup();
+        inner_dimensions.extend(inner_only);
         let mut widened = inner.clone();
         // If an outer call reads beyond the time range, a subquery that inherited the range must read that
         // far too.
         if widened.compiled.start == self.resolved.compiled.start {
-            widened.compiled.start = read.0;
+            widened.compiled.start = read_range.0;
         }
         if widened.compiled.end == self.resolved.compiled.end {
-            widened.compiled.end = read.1;
+            widened.compiled.end = read_range.1;
         }
         let fields = {
             let mut statement = inner.compiled.statement.clone();
             statement.fields.clone_from(&inner.fields);
             output_fields(&statement)
         };
-        let mut wanted_tags: Vec<String> = Vec::new();
+        let mut outer_tags: Vec<String> = Vec::new();
         let mut locate = |name: &str| -> Option<usize> {
             if let Some(at) = fields.iter().position(|field| field_name(field) == name) {
                 return Some(at);
             }
             // The name is a GROUP BY tag of either query.
             if inner.dimensions.iter().chain(dimensions).any(|dimension| dimension == name) {
-                let at = wanted_tags.iter().position(|tag| tag == name).unwrap_or_else(|| {
-                    wanted_tags.push(name.to_string());
-                    wanted_tags.len() - 1
+                let at = outer_tags.iter().position(|tag| tag == name).unwrap_or_else(|| {
+                    outer_tags.push(name.to_string());
+                    outer_tags.len() - 1
                 });
                 return Some(fields.len() + at);
             }
@@ -545,7 +552,7 @@ impl Planner<'_> {
                 });
                 Some(ColumnExpr::compile(&condition, Division::Integer, &|expr| match expr {
                     Expr::VarRef(var) => {
-                        located.iter().find(|(held, _)| held == var).map(|(_, at)| Some(*at))
+                        located.iter().find(|(candidate, _)| candidate == var).map(|(_, at)| Some(*at))
                     }
                     _ => None,
                 })?)
@@ -557,7 +564,7 @@ impl Planner<'_> {
         statement.slimit = statement.slimit.saturating_add(outer.slimit);
         statement.soffset = statement.soffset.saturating_add(outer.soffset);
         let planner = Planner { resolved: &widened, ..*self };
-        let plan = planner.plan(inner_dimensions, dimensions.len(), &wanted_tags).await?;
+        let plan = planner.plan(inner_dimensions, dimensions.len(), &outer_tags).await?;
         Ok(Some(SubqueryRead { plan, filter, positions, prefix: None }))
     }
 }

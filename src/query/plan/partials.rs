@@ -13,17 +13,17 @@ use crate::window::Windows;
 #[derive(Debug, Default)]
 pub struct Partials {
     pub calls: Vec<PartialCall>,
-    at: HashMap<(usize, PartialKind), usize>,
+    positions: HashMap<(usize, PartialKind), usize>,
 }
 
 impl Partials {
     /// Returns the partial aggregates for `calls`, or `None` if any call cannot be pushed down.
-    pub fn of(
+    pub fn for_calls(
         calls: &[CallPlan],
         aux: &[usize],
         inputs: &[Input],
         sources: &[PlannedSource],
-        read: (i64, i64),
+        read_range: (i64, i64),
         windows: Windows,
     ) -> Option<Self> {
         if calls.is_empty() || !aux.is_empty() || windows.zone.is_some() {
@@ -33,51 +33,58 @@ impl Partials {
         for source in sources {
             let PlannedSource::Measurement(scan) = source else { return None };
             // Every measurement must supply every column, and no measurement name may appear twice.
-            if scan.positions.iter().any(Option::is_none) || !names.insert(&scan.at.schema.measurement) {
+            if scan.positions.iter().any(Option::is_none)
+                || !names.insert(&scan.measurement.schema.measurement)
+            {
                 return None;
             }
         }
         let mut partials = Self::default();
         for call in calls {
-            add_partials(&call.node, inputs, read, &mut partials)?;
+            add_partials(&call.node, inputs, read_range, &mut partials)?;
         }
         Some(partials)
     }
 
     fn add(&mut self, call: PartialCall) {
         let next = self.calls.len();
-        if *self.at.entry((call.column, call.kind)).or_insert(next) == next {
+        if *self.positions.entry((call.column, call.kind)).or_insert(next) == next {
             self.calls.push(call);
         }
     }
 
     /// Returns the index of a partial aggregate in the cores' results.
     pub fn position(&self, column: usize, kind: PartialKind) -> Option<usize> {
-        self.at.get(&(column, kind)).copied()
+        self.positions.get(&(column, kind)).copied()
     }
 }
 
 /// Returns the partial aggregates that make up a function, or `None` if the cores cannot compute it with
 /// InfluxQL's semantics for this type.
 fn partial_kinds(function: &Reduce, kind: Type) -> Option<&'static [PartialKind]> {
-    let number = kind.is_number();
+    let is_number = kind.is_number();
     Some(match function {
         Reduce::Count => &[PartialKind::Count],
-        Reduce::Sum if number => &[PartialKind::Sum],
-        Reduce::Mean if number => &[PartialKind::Sum, PartialKind::Count],
-        Reduce::Spread if number => &[PartialKind::Min, PartialKind::Max],
-        Reduce::Min if number => &[PartialKind::Min],
-        Reduce::Max if number => &[PartialKind::Max],
-        Reduce::First if number => &[PartialKind::First],
-        Reduce::Last if number => &[PartialKind::Last],
+        Reduce::Sum if is_number => &[PartialKind::Sum],
+        Reduce::Mean if is_number => &[PartialKind::Sum, PartialKind::Count],
+        Reduce::Spread if is_number => &[PartialKind::Min, PartialKind::Max],
+        Reduce::Min if is_number => &[PartialKind::Min],
+        Reduce::Max if is_number => &[PartialKind::Max],
+        Reduce::First if is_number => &[PartialKind::First],
+        Reduce::Last if is_number => &[PartialKind::Last],
         _ => return None,
     })
 }
 
-fn add_partials(node: &CallNode, inputs: &[Input], read: (i64, i64), partials: &mut Partials) -> Option<()> {
+fn add_partials(
+    node: &CallNode,
+    inputs: &[Input],
+    read_range: (i64, i64),
+    partials: &mut Partials,
+) -> Option<()> {
     match node {
-        CallNode::Reduce { function, from: CallInput::Column(column), windows, .. } => {
-            if (windows.start, windows.end) != read || inputs[*column].kind == Type::Tag {
+        CallNode::Reduce { function, input: CallInput::Column(column), windows, .. } => {
+            if (windows.start, windows.end) != read_range || inputs[*column].kind == Type::Tag {
                 return None;
             }
             for kind in partial_kinds(function, inputs[*column].kind)? {
@@ -85,9 +92,9 @@ fn add_partials(node: &CallNode, inputs: &[Input], read: (i64, i64), partials: &
             }
             Some(())
         }
-        CallNode::Transform { from: CallInput::Call(inner), .. }
-        | CallNode::HoltWinters { from: CallInput::Call(inner), .. } => {
-            add_partials(&inner.node, inputs, read, partials)
+        CallNode::Transform { input: CallInput::Call(inner), .. }
+        | CallNode::HoltWinters { input: CallInput::Call(inner), .. } => {
+            add_partials(&inner.node, inputs, read_range, partials)
         }
         _ => None,
     }

@@ -5,26 +5,26 @@ use tidemark_influxql::ast::{Expr, Field};
 use super::types::is_math_function;
 
 /// Returns a copy of `field` with each listed call replaced by its literal.
-pub(super) fn with_stand_ins(field: &Field, stand_ins: &[(&Expr, Expr)]) -> Field {
+pub(super) fn with_placeholders(field: &Field, placeholders: &[(&Expr, Expr)]) -> Field {
     let mut field = field.clone();
-    put_stand_ins(&mut field.expr, stand_ins);
+    substitute_placeholders(&mut field.expr, placeholders);
     field
 }
 
 /// Replaces only outermost calls, because a nested call is the input of the call around it.
-fn put_stand_ins(expr: &mut Expr, stand_ins: &[(&Expr, Expr)]) {
-    if let Some((_, literal)) = stand_ins.iter().find(|(call, _)| **call == *expr) {
+fn substitute_placeholders(expr: &mut Expr, placeholders: &[(&Expr, Expr)]) {
+    if let Some((_, literal)) = placeholders.iter().find(|(call, _)| **call == *expr) {
         *expr = literal.clone();
         return;
     }
     match expr {
-        Expr::Paren(inner) => put_stand_ins(inner, stand_ins),
+        Expr::Paren(inner) => substitute_placeholders(inner, placeholders),
         Expr::Binary(binary) => {
-            put_stand_ins(&mut binary.left, stand_ins);
-            put_stand_ins(&mut binary.right, stand_ins);
+            substitute_placeholders(&mut binary.left, placeholders);
+            substitute_placeholders(&mut binary.right, placeholders);
         }
         Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter_mut().for_each(|argument| put_stand_ins(argument, stand_ins));
+            call.args.iter_mut().for_each(|argument| substitute_placeholders(argument, placeholders));
         }
         _ => {}
     }

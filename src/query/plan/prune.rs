@@ -4,10 +4,10 @@
 //! error only if a series is selected. The lookups here cost a round trip each, so they run only after such
 //! an error.
 
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 
 use super::rewrite::{Resolved, ResolvedSource, time_range};
-use super::where_clause::{split_condition, typed};
+use super::where_clause::{split_condition, with_field_types};
 use crate::control::Control;
 use crate::error::Result;
 use crate::source::DataSource;
@@ -19,31 +19,34 @@ pub async fn prune_sources<D: DataSource>(
     control: &Control,
 ) -> Result<()> {
     let compiled = &resolved.compiled;
-    let condition = compiled.condition.as_deref().map(|condition| typed(condition, &resolved.sources));
-    for mut from in std::mem::take(&mut resolved.sources) {
-        control.between_steps().await?;
-        match (&mut from, &condition) {
+    let condition =
+        compiled.condition.as_deref().map(|condition| with_field_types(condition, &resolved.sources));
+    for mut query_source in std::mem::take(&mut resolved.sources) {
+        control.yield_if_due().await?;
+        match (&mut query_source, &condition) {
             // Boxed, because subqueries nest.
             (ResolvedSource::Subquery(inner), _) => Box::pin(prune_sources(source, inner, control)).await?,
             (ResolvedSource::Measurement(_), None) => {}
-            (ResolvedSource::Measurement(at), Some(condition)) => {
-                let request = CatalogRequest {
+            (ResolvedSource::Measurement(measurement), Some(condition)) => {
+                let request = SchemaQuery {
                     shards: Vec::new(),
-                    measurements: Some(vec![at.schema.measurement.clone()]),
+                    measurements: Some(vec![measurement.schema.measurement.clone()]),
                     time: time_range(compiled.start, compiled.end),
-                    series: split_condition(condition, at)?.0,
-                    what: CatalogKind::Series,
+                    series: split_condition(condition, measurement)?.0,
+                    kind: SchemaQueryKind::Series,
                     limit: 1,
                     budget_bytes: control.limits().budget_bytes,
                 };
-                let replies = source.catalog(&at.place, &request).await?;
-                if replies.iter().all(|reply| matches!(reply, CatalogReply::Series(keys) if keys.is_empty()))
+                let replies = source.query_schema(&measurement.policy, &request).await?;
+                if replies
+                    .iter()
+                    .all(|reply| matches!(reply, SchemaQueryReply::Series(keys) if keys.is_empty()))
                 {
                     continue;
                 }
             }
         }
-        resolved.sources.push(from);
+        resolved.sources.push(query_source);
     }
     Ok(())
 }

@@ -18,9 +18,9 @@ use crate::window::{MAX_TIME, MIN_TIME};
 /// to produce.
 const SPARE_ROWS: u64 = 128 << 10;
 /// The extra rows for a regrouped subquery, which holds the prefixes of all its series at once.
-const GATHERED_SPARE_ROWS: u64 = 1 << 10;
+const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
 /// A prefix is capped at the window limit divided by this value, because its rows are copied.
-const PREFIX_SHARE: u64 = 8;
+const PREFIX_DIVISOR: u64 = 8;
 
 /// The part of each series that a subquery produces in place of a fill that is too large.
 #[derive(Debug, Clone, Copy)]
@@ -32,19 +32,19 @@ pub struct Prefix {
 
 /// Bounds the subqueries of `plan` at every depth. `windows_max` is the most windows that a fill may have.
 pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
-    let (wanted, is_raw, has_one_source) =
-        (plan.rows_wanted(), plan.calls.is_empty(), plan.sources.len() == 1);
+    let (rows_needed, is_raw, has_one_source) =
+        (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
     for source in &mut plan.sources {
         let PlannedSource::Subquery(read) = source else { continue };
         let inner = &mut read.plan;
-        if wanted < u64::MAX && can_bound(inner) {
+        if rows_needed < u64::MAX && can_bound(inner) {
             if is_raw && read.filter.is_none() {
-                bound(inner, wanted);
+                bound(inner, rows_needed);
             } else if has_one_source
                 && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
             {
-                let spare = if inner.is_gathered() { GATHERED_SPARE_ROWS } else { SPARE_ROWS };
-                let rows = wanted.saturating_add(spare).min(windows_max.div_ceil(PREFIX_SHARE));
+                let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
+                let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
                 bound(inner, rows);
                 read.prefix = Some(Prefix { rows, windows });
             }
@@ -55,8 +55,8 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
 
 /// Lets a subquery stop after `rows` rows of each series of the outer query.
 fn bound(plan: &mut Plan, rows: u64) {
-    if plan.is_gathered() && !plan.calls.is_empty() {
-        plan.gathered_rows_max = rows;
+    if plan.is_regrouped() && !plan.calls.is_empty() {
+        plan.regrouped_rows_max = rows;
     } else if plan.limit == 0 || rows < plan.limit {
         plan.limit = rows;
     }
@@ -67,7 +67,7 @@ fn can_bound(plan: &Plan) -> bool {
     // Paging of regrouped rows restarts whenever the inner tags change, and the rows are sorted if they
     // arrive out of order.
     let is_paged = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
-    if plan.is_gathered() && (is_paged || plan.reads_subquery()) {
+    if plan.is_regrouped() && (is_paged || plan.reads_subquery()) {
         return false;
     }
     plan.calls.iter().all(|call| match &call.node {
@@ -75,7 +75,7 @@ fn can_bound(plan: &Plan) -> bool {
         CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => false,
         // Empty percentile windows shift the rows of later series.
         CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
-        CallNode::HoltWinters { .. } => !plan.is_gathered(),
+        CallNode::HoltWinters { .. } => !plan.is_regrouped(),
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
     })
 }
@@ -102,7 +102,7 @@ fn fills_range(node: &CallNode, is_argument: bool) -> bool {
         CallNode::Reduce { fill: Some(fill), .. } => {
             !is_argument || matches!(fill, Fill::Integer(_) | Fill::Number(_))
         }
-        CallNode::Transform { from: CallInput::Call(inner), .. } => fills_range(&inner.node, true),
+        CallNode::Transform { input: CallInput::Call(inner), .. } => fills_range(&inner.node, true),
         _ => false,
     }
 }

@@ -7,24 +7,24 @@ use std::pin::Pin;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{TagFilter, TimeRange};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
 use tidemark_influxql::regex::Pattern;
 
-use super::columns::{field_name, text};
+use super::columns::{expr_text, field_name};
 use super::compile::{Compiled, CompiledSource};
 use super::types::{Type, data_type, is_math_function, type_of};
 use crate::control::Limits;
 use crate::error::{QueryError, Result};
-use crate::source::merge_schema::{merge_catalogs, merge_schemas};
-use crate::source::{DataSource, Place};
-use crate::tag_filter::matching;
+use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
+use crate::source::{DataSource, PolicyName};
+use crate::tag_filter::regex_filter;
 
 /// Approximate costs in nanoseconds of looking up a source, handling one schema name, and expanding one call.
 const SOURCE_NS: u64 = 1_000;
 const NAME_NS: u64 = 150;
-const EXPANDED_NS: u64 = 400;
+const EXPAND_CALL_NS: u64 = 400;
 
 /// A SELECT whose sources, wildcards and types are resolved.
 #[derive(Debug, Clone)]
@@ -39,14 +39,14 @@ pub struct Resolved {
 
 #[derive(Debug, Clone)]
 pub enum ResolvedSource {
-    Measurement(MeasurementAt),
+    Measurement(ResolvedMeasurement),
     Subquery(Box<Resolved>),
 }
 
 /// A measurement with its retention policy and schema.
 #[derive(Debug, Clone)]
-pub struct MeasurementAt {
-    pub place: Place,
+pub struct ResolvedMeasurement {
+    pub policy: PolicyName,
     pub schema: MeasurementSchema,
     /// Names in the condition that are unknown in `schema` but are fields of this measurement elsewhere in
     /// the database.
@@ -60,9 +60,9 @@ pub fn time_range(start: i64, end: i64) -> TimeRange {
 
 /// Returns the retention policy of a measurement in a
 /// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement).
-pub fn place_of<D: DataSource>(source: &D, measurement: &Measurement) -> Result<Place> {
+pub fn resolve_policy<D: DataSource>(source: &D, measurement: &Measurement) -> Result<PolicyName> {
     let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
-    source.place(database, measurement.retention_policy.as_deref().unwrap_or_default())
+    source.resolve_policy(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }
 
 /// Resolves the sources and wildcards of a query and its subqueries.
@@ -72,33 +72,42 @@ pub fn resolve<'a, D: DataSource>(
     compiled: Compiled,
 ) -> Pin<Box<dyn Future<Output = Result<Resolved>> + 'a>> {
     Box::pin(async move {
-        let (mut sources, pace) = (Vec::new(), Pace::new());
-        for from in compiled.sources.clone() {
-            pace.spent_at_least(SOURCE_NS).await;
-            match from {
+        let (mut sources, budget) = (Vec::new(), YieldBudget::new());
+        for query_source in compiled.sources.clone() {
+            budget.consume_at_least(SOURCE_NS).await;
+            match query_source {
                 CompiledSource::Subquery(inner) => {
                     let inner = resolve(source, limits, *inner).await?;
                     sources.push(ResolvedSource::Subquery(Box::new(inner)));
                 }
                 CompiledSource::Measurement(measurement) => {
-                    let place = place_of(source, &measurement)?;
+                    let policy = resolve_policy(source, &measurement)?;
                     let time = time_range(compiled.start, compiled.end);
-                    let mut found = schemas(source, &place, &measurement.name, time, limits).await?;
+                    let mut source_schemas =
+                        schemas(source, &policy, &measurement.name, time, limits).await?;
                     // InfluxDB reaches the database-wide index only through a shard of this retention policy.
-                    let has_shards = !found.is_empty() || !source.group_ranges(&place, time).is_empty();
+                    let has_shards =
+                        !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
                     if has_shards && has_wildcard(&compiled) {
-                        add_tags_of_database(source, &place, &measurement.name, &mut found, limits).await?;
+                        add_database_wide_tags(
+                            source,
+                            &policy,
+                            &measurement.name,
+                            &mut source_schemas,
+                            limits,
+                        )
+                        .await?;
                     }
-                    let unknown = unknown_names(compiled.condition.as_deref(), &found);
+                    let unknown = unknown_names(compiled.condition.as_deref(), &source_schemas);
                     let mut elsewhere = match unknown.is_empty() {
                         true => HashMap::new(),
-                        false => fields_elsewhere(source, &place, &found, &unknown, limits).await?,
+                        false => fields_elsewhere(source, &policy, &source_schemas, &unknown, limits).await?,
                     };
-                    for schema in found {
+                    for schema in source_schemas {
                         let fields_elsewhere = elsewhere.remove(&schema.measurement).unwrap_or_default();
-                        let place = place.clone();
-                        sources.push(ResolvedSource::Measurement(MeasurementAt {
-                            place,
+                        let policy = policy.clone();
+                        sources.push(ResolvedSource::Measurement(ResolvedMeasurement {
+                            policy,
                             schema,
                             fields_elsewhere,
                         }));
@@ -106,18 +115,19 @@ pub fn resolve<'a, D: DataSource>(
                 }
             }
         }
-        expand(compiled, sources, &pace).await
+        expand(compiled, sources, &budget).await
     })
 }
 
-fn is_wild(expr: &Expr) -> bool {
+fn is_wildcard_or_regex(expr: &Expr) -> bool {
     matches!(expr, Expr::Wildcard(_) | Expr::Regex(_))
 }
 
 fn has_wildcard(compiled: &Compiled) -> bool {
-    let mut found = compiled.statement.dimensions.iter().any(|dimension| is_wild(&dimension.expr));
+    let mut found =
+        compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
     for field in &compiled.statement.fields {
-        field.expr.walk(&mut |expr| found |= is_wild(expr));
+        field.expr.walk(&mut |expr| found |= is_wildcard_or_regex(expr));
     }
     found
 }
@@ -126,24 +136,24 @@ fn has_wildcard(compiled: &Compiled) -> bool {
 ///
 /// InfluxDB's index ignores retention policies, so wildcards and measurement regexes expand database-wide.
 /// Fields still come only from the queried retention policy and time range.
-async fn add_tags_of_database<D: DataSource>(
+async fn add_database_wide_tags<D: DataSource>(
     source: &D,
-    place: &Place,
+    policy: &PolicyName,
     name: &MeasurementName,
-    found: &mut Vec<MeasurementSchema>,
+    schemas: &mut Vec<MeasurementSchema>,
     limits: &Limits,
 ) -> Result<()> {
-    let named = Named::new(name)?;
-    let mut all = schemas_of_database(source, place, &named, limits).await?;
-    all.retain(|schema| named.has(schema));
+    let matcher = MeasurementMatcher::new(name)?;
+    let mut all = database_schemas(source, policy, &matcher, limits).await?;
+    all.retain(|schema| matcher.matches(schema));
     all.iter_mut().for_each(|schema| schema.fields.clear());
-    merge_schemas(found, all);
+    merge_schemas(schemas, all);
     Ok(())
 }
 
 /// Matches measurements by name or regex.
 #[derive(Default)]
-struct Named {
+struct MeasurementMatcher {
     /// The exact names, or `None` for a regex.
     measurements: Option<Vec<Vec<u8>>>,
     pattern: Option<Pattern>,
@@ -151,7 +161,7 @@ struct Named {
     series: Option<TagFilter>,
 }
 
-impl Named {
+impl MeasurementMatcher {
     fn new(name: &MeasurementName) -> Result<Self> {
         Ok(match name {
             MeasurementName::Name(name) => {
@@ -160,38 +170,40 @@ impl Named {
             MeasurementName::Regex(regex) => Self {
                 measurements: None,
                 pattern: Some(regex.compile().map_err(QueryError::statement)?),
-                series: Some(matching(regex, b"_name".to_vec(), false)),
+                series: Some(regex_filter(regex, b"_name".to_vec(), false)),
             },
             MeasurementName::BackReference => Self { measurements: Some(Vec::new()), ..Self::default() },
         })
     }
 
-    fn has(&self, schema: &MeasurementSchema) -> bool {
+    fn matches(&self, schema: &MeasurementSchema) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&schema.measurement))
     }
 }
 
 /// Returns the measurement schemas of every retention policy in a database, for all time. Schemas from
 /// different policies are not merged.
-async fn schemas_of_database<D: DataSource>(
+async fn database_schemas<D: DataSource>(
     source: &D,
-    place: &Place,
-    named: &Named,
+    policy: &PolicyName,
+    matcher: &MeasurementMatcher,
     limits: &Limits,
 ) -> Result<Vec<MeasurementSchema>> {
-    let request = CatalogRequest {
+    let request = SchemaQuery {
         shards: Vec::new(),
-        measurements: named.measurements.clone(),
+        measurements: matcher.measurements.clone(),
         time: TimeRange::ALL,
-        series: named.series.clone(),
-        what: CatalogKind::Schema,
+        series: matcher.series.clone(),
+        kind: SchemaQueryKind::Schema,
         limit: 0,
         budget_bytes: limits.budget_bytes,
     };
     let mut found = Vec::new();
-    for place in source.places(&place.database)? {
-        let replies = source.catalog(&place, &request).await?;
-        if let Some(CatalogReply::Schema(schemas)) = merge_catalogs(replies, &Pace::new()).await {
+    for policy in source.policies(&policy.database)? {
+        let replies = source.query_schema(&policy, &request).await?;
+        if let Some(SchemaQueryReply::Schema(schemas)) =
+            merge_schema_replies(replies, &YieldBudget::new()).await
+        {
             found.extend(schemas);
         }
     }
@@ -200,14 +212,14 @@ async fn schemas_of_database<D: DataSource>(
 
 /// Returns the untyped names in a condition that at least one of the measurements has as neither a field nor
 /// a tag.
-fn unknown_names(condition: Option<&Expr>, found: &[MeasurementSchema]) -> Vec<String> {
+fn unknown_names(condition: Option<&Expr>, schemas: &[MeasurementSchema]) -> Vec<String> {
     let mut unknown: Vec<String> = Vec::new();
     if let Some(condition) = condition {
         condition.walk(&mut |expr| {
             if let Expr::VarRef(var) = expr
                 && var.data_type.is_none()
                 && !var.is_time()
-                && found.iter().any(|schema| type_at(schema, &var.name) == Type::Unknown)
+                && schemas.iter().any(|schema| type_in_schema(schema, &var.name) == Type::Unknown)
                 && !unknown.contains(&var.name)
             {
                 unknown.push(var.name.clone());
@@ -221,15 +233,15 @@ fn unknown_names(condition: Option<&Expr>, found: &[MeasurementSchema]) -> Vec<S
 /// InfluxDB's index treats such a name as a field rather than as a missing tag.
 async fn fields_elsewhere<D: DataSource>(
     source: &D,
-    place: &Place,
-    found: &[MeasurementSchema],
+    policy: &PolicyName,
+    schemas: &[MeasurementSchema],
     unknown: &[String],
     limits: &Limits,
 ) -> Result<HashMap<Vec<u8>, Vec<String>>> {
-    let names = found.iter().map(|schema| schema.measurement.clone()).collect();
-    let names = Named { measurements: Some(names), ..Named::default() };
+    let names = schemas.iter().map(|schema| schema.measurement.clone()).collect();
+    let names = MeasurementMatcher { measurements: Some(names), ..MeasurementMatcher::default() };
     let mut elsewhere: HashMap<Vec<u8>, Vec<String>> = HashMap::new();
-    for schema in schemas_of_database(source, place, &names, limits).await? {
+    for schema in database_schemas(source, policy, &names, limits).await? {
         let is_field = |name: &&String| schema.fields.iter().any(|(field, _)| field == name.as_bytes());
         let fields: Vec<String> = unknown.iter().filter(is_field).cloned().collect();
         elsewhere.entry(schema.measurement).or_default().extend(fields);
@@ -240,7 +252,7 @@ async fn fields_elsewhere<D: DataSource>(
 /// Returns the schemas of the measurements that match one source.
 pub async fn schemas<D: DataSource>(
     source: &D,
-    place: &Place,
+    policy: &PolicyName,
     name: &MeasurementName,
     time: TimeRange,
     limits: &Limits,
@@ -248,19 +260,19 @@ pub async fn schemas<D: DataSource>(
     if *name == MeasurementName::BackReference {
         return Err(QueryError::statement("invalid measurement"));
     }
-    let named = Named::new(name)?;
-    let request = CatalogRequest {
+    let matcher = MeasurementMatcher::new(name)?;
+    let request = SchemaQuery {
         shards: Vec::new(),
-        measurements: named.measurements.clone(),
+        measurements: matcher.measurements.clone(),
         time,
-        series: named.series.clone(),
-        what: CatalogKind::Schema,
+        series: matcher.series.clone(),
+        kind: SchemaQueryKind::Schema,
         limit: 0,
         budget_bytes: limits.budget_bytes,
     };
-    let replies = source.catalog(place, &request).await?;
-    let mut found = match merge_catalogs(replies, &Pace::new()).await {
-        Some(CatalogReply::Schema(schemas)) => {
+    let replies = source.query_schema(policy, &request).await?;
+    let mut found = match merge_schema_replies(replies, &YieldBudget::new()).await {
+        Some(SchemaQueryReply::Schema(schemas)) => {
             // Removes duplicate measurements, which a reply may contain.
             let mut merged = Vec::new();
             merge_schemas(&mut merged, schemas);
@@ -268,43 +280,43 @@ pub async fn schemas<D: DataSource>(
         }
         _ => Vec::new(),
     };
-    found.retain(|schema| named.has(schema));
+    found.retain(|schema| matcher.matches(schema));
     Ok(found)
 }
 
 /// Returns the type of a reference across all `sources`.
-pub fn type_in(sources: &[ResolvedSource], var: &VarRef) -> Type {
+pub fn type_in_sources(sources: &[ResolvedSource], var: &VarRef) -> Type {
     if let Some(explicit) = var.data_type
         && explicit != tidemark_influxql::ast::DataType::AnyField
     {
         return explicit.into();
     }
-    sources.iter().fold(Type::Unknown, |found, source| {
-        found.stronger(match source {
-            ResolvedSource::Measurement(measurement) => type_at(&measurement.schema, &var.name),
+    sources.iter().fold(Type::Unknown, |var_type, source| {
+        var_type.promote(match source {
+            ResolvedSource::Measurement(measurement) => type_in_schema(&measurement.schema, &var.name),
             ResolvedSource::Subquery(inner) => inner.type_of_column(&var.name),
         })
     })
 }
 
 /// Returns the type of a field or tag in a measurement.
-pub fn type_at(schema: &MeasurementSchema, name: &str) -> Type {
+pub fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
     let name = name.as_bytes();
-    let mut found = Type::Unknown;
+    let mut var_type = Type::Unknown;
     // Both lists are sorted, and may be long.
     let first = schema.fields.partition_point(|(field, _)| field.as_slice() < name);
     for (_, field_type) in schema.fields[first..].iter().take_while(|(field, _)| field == name) {
-        found = found.stronger((*field_type).into());
+        var_type = var_type.promote((*field_type).into());
     }
-    if found == Type::Unknown && schema.tag_keys.binary_search_by(|key| key.as_slice().cmp(name)).is_ok() {
-        found = Type::Tag;
+    if var_type == Type::Unknown && schema.tag_keys.binary_search_by(|key| key.as_slice().cmp(name)).is_ok() {
+        var_type = Type::Tag;
     }
-    found
+    var_type
 }
 
 impl Resolved {
     pub fn type_of(&self, expr: &Expr) -> Result<Type> {
-        type_of(expr, &|var| type_in(&self.sources, var))
+        type_of(expr, &|var| type_in_sources(&self.sources, var))
     }
 
     /// Returns the type of a column as the outer query sees it.
@@ -331,20 +343,20 @@ impl Resolved {
 /// Returns the typed fields and the tag keys of all sources.
 async fn fields_and_tags(
     sources: &[ResolvedSource],
-    pace: &Pace,
+    budget: &YieldBudget,
 ) -> Result<(BTreeMap<String, Type>, BTreeSet<String>)> {
     let mut fields: BTreeMap<String, Type> = BTreeMap::new();
     let mut tags = BTreeSet::new();
-    let mut add = |name: String, found: Type| {
-        let held = fields.entry(name).or_insert(Type::Unknown);
-        *held = held.stronger(found);
+    let mut add = |name: String, var_type: Type| {
+        let current = fields.entry(name).or_insert(Type::Unknown);
+        *current = current.promote(var_type);
     };
     for source in sources {
         match source {
             ResolvedSource::Measurement(measurement) => {
                 for (name, field_type) in &measurement.schema.fields {
                     add(String::from_utf8_lossy(name).into_owned(), (*field_type).into());
-                    pace.spent(NAME_NS).await;
+                    budget.consume(NAME_NS).await;
                 }
                 for key in &measurement.schema.tag_keys {
                     tags.insert(String::from_utf8_lossy(key).into_owned());
@@ -352,8 +364,8 @@ async fn fields_and_tags(
             }
             ResolvedSource::Subquery(inner) => {
                 for field in &inner.fields {
-                    let found = inner.type_of(&field.expr)?;
-                    add(field_name(field), found);
+                    let var_type = inner.type_of(&field.expr)?;
+                    add(field_name(field), var_type);
                     if let Expr::Call(call) = &field.expr
                         && matches!(call.name.as_str(), "top" | "bottom")
                         && call.args.len() > 2
@@ -372,27 +384,28 @@ async fn fields_and_tags(
     Ok((fields, tags))
 }
 
-fn typed(name: &str, found: Type) -> Expr {
-    Expr::VarRef(VarRef { name: name.to_string(), data_type: data_type(found) })
+fn typed_ref(name: &str, var_type: Type) -> Expr {
+    Expr::VarRef(VarRef { name: name.to_string(), data_type: data_type(var_type) })
 }
 
 /// Expands wildcards and regexes in the fields and the GROUP BY clause.
-async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, pace: &Pace) -> Result<Resolved> {
+async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, budget: &YieldBudget) -> Result<Resolved> {
     let mut field_wildcard = false;
     for field in &compiled.statement.fields {
-        field.expr.walk(&mut |expr| field_wildcard |= is_wild(expr));
+        field.expr.walk(&mut |expr| field_wildcard |= is_wildcard_or_regex(expr));
     }
-    let dimension_wildcard = compiled.statement.dimensions.iter().any(|dimension| is_wild(&dimension.expr));
+    let dimension_wildcard =
+        compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
     let mut fields = compiled.statement.fields.clone();
     let mut dimensions: Vec<String> = Vec::new();
-    let (mut known, mut tags) = Default::default();
+    let (mut field_types, mut tags) = Default::default();
     if field_wildcard || dimension_wildcard {
-        (known, tags) = fields_and_tags(&sources, pace).await?;
+        (field_types, tags) = fields_and_tags(&sources, budget).await?;
     }
     // GROUP BY tags do not become columns.
     let mut candidates: Vec<(String, Type)> = Vec::new();
-    if !known.is_empty() {
-        candidates.extend(known);
+    if !field_types.is_empty() {
+        candidates.extend(field_types);
         if !dimension_wildcard {
             let grouped: BTreeSet<&str> = compiled
                 .statement
@@ -409,11 +422,11 @@ async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, pace: &Pace) -
         }
         candidates.sort_by(|a, b| a.0.cmp(&b.0));
     }
-    pace.spent(NAME_NS * candidates.len() as u64).await;
+    budget.consume(NAME_NS * candidates.len() as u64).await;
     if field_wildcard {
         let mut expanded = Vec::with_capacity(fields.len() + candidates.len());
         for field in fields {
-            expand_field(field, &candidates, &mut expanded, pace).await?;
+            expand_field(field, &candidates, &mut expanded, budget).await?;
         }
         fields = expanded;
     }
@@ -435,34 +448,34 @@ async fn expand_field(
     field: Field,
     candidates: &[(String, Type)],
     out: &mut Vec<Field>,
-    pace: &Pace,
+    budget: &YieldBudget,
 ) -> Result<()> {
     match &field.expr {
         Expr::Wildcard(kind) => {
-            for (name, found) in candidates {
-                let wanted = match kind {
+            for (name, var_type) in candidates {
+                let is_selected = match kind {
                     WildcardKind::All => true,
-                    WildcardKind::Field => *found != Type::Tag,
-                    WildcardKind::Tag => *found == Type::Tag,
+                    WildcardKind::Field => *var_type != Type::Tag,
+                    WildcardKind::Tag => *var_type == Type::Tag,
                 };
-                if wanted {
-                    out.push(Field { expr: typed(name, *found), alias: None });
-                    pace.spent(NAME_NS).await;
+                if is_selected {
+                    out.push(Field { expr: typed_ref(name, *var_type), alias: None });
+                    budget.consume(NAME_NS).await;
                 }
             }
         }
         Expr::Regex(regex) => {
             let pattern = regex.compile().map_err(QueryError::statement)?;
-            for (name, found) in candidates.iter().filter(|(name, _)| pattern.is_match(name.as_bytes())) {
-                out.push(Field { expr: typed(name, *found), alias: None });
+            for (name, var_type) in candidates.iter().filter(|(name, _)| pattern.is_match(name.as_bytes())) {
+                out.push(Field { expr: typed_ref(name, *var_type), alias: None });
             }
         }
         Expr::Call(_) => {
-            let Some((name, wild)) = innermost(&field.expr) else {
+            let Some((name, argument)) = innermost(&field.expr) else {
                 out.push(field);
                 return Ok(());
             };
-            let pattern = match wild {
+            let pattern = match argument {
                 Expr::Wildcard(WildcardKind::Tag) => {
                     return Err(QueryError::statement(format!("unable to use tag wildcard in {name}()")));
                 }
@@ -474,16 +487,16 @@ async fn expand_field(
                 }
             };
             let prefix = field_name(&field);
-            for (candidate, found) in candidates {
-                if !is_expandable(name, *found)
+            for (candidate, var_type) in candidates {
+                if !is_expandable(name, *var_type)
                     || pattern.as_ref().is_some_and(|pattern| !pattern.is_match(candidate.as_bytes()))
                 {
                     continue;
                 }
                 let mut expr = field.expr.clone();
-                replace_innermost(&mut expr, typed(candidate, *found));
+                replace_innermost(&mut expr, typed_ref(candidate, *var_type));
                 out.push(Field { expr, alias: Some(format!("{prefix}_{candidate}")) });
-                pace.spent(EXPANDED_NS).await;
+                budget.consume(EXPAND_CALL_NS).await;
             }
         }
         Expr::Binary(_) | Expr::Paren(_) => {
@@ -495,13 +508,13 @@ async fn expand_field(
             if wildcard {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with wildcard: {}",
-                    text(&field.expr)
+                    expr_text(&field.expr)
                 )));
             }
             if regex {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with regex field: {}",
-                    text(&field.expr)
+                    expr_text(&field.expr)
                 )));
             }
             out.push(field);
@@ -521,21 +534,21 @@ fn innermost(expr: &Expr) -> Option<(&str, &Expr)> {
     }
 }
 
-fn replace_innermost(expr: &mut Expr, with: Expr) {
+fn replace_innermost(expr: &mut Expr, replacement: Expr) {
     if let Expr::Call(call) = expr
         && let Some(first) = call.args.first_mut()
     {
         if matches!(first, Expr::Call(_)) {
-            replace_innermost(first, with);
+            replace_innermost(first, replacement);
         } else {
-            *first = with;
+            *first = replacement;
         }
     }
 }
 
 /// Returns whether `function(*)` expands to fields of this type.
-fn is_expandable(function: &str, found: Type) -> bool {
-    match found {
+fn is_expandable(function: &str, var_type: Type) -> bool {
+    match var_type {
         Type::Float | Type::Integer => true,
         Type::Unsigned => !function.starts_with("holt_winters"),
         Type::String => {
@@ -550,33 +563,33 @@ fn is_expandable(function: &str, found: Type) -> bool {
 }
 
 /// Collects the outermost non-math calls in an expression.
-pub fn calls_in<'a>(expr: &'a Expr, found: &mut Vec<&'a Expr>) {
+pub fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter().for_each(|argument| calls_in(argument, found));
+            call.args.iter().for_each(|argument| collect_calls(argument, calls));
         }
-        Expr::Call(_) => found.push(expr),
+        Expr::Call(_) => calls.push(expr),
         Expr::Binary(binary) => {
-            calls_in(&binary.left, found);
-            calls_in(&binary.right, found);
+            collect_calls(&binary.left, calls);
+            collect_calls(&binary.right, calls);
         }
-        Expr::Paren(inner) => calls_in(inner, found),
+        Expr::Paren(inner) => collect_calls(inner, calls),
         _ => {}
     }
 }
 
 /// Collects the references in an expression that are not arguments of a non-math call.
-pub fn refs_in<'a>(expr: &'a Expr, found: &mut Vec<&'a VarRef>) {
+pub fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter().for_each(|argument| refs_in(argument, found));
+            call.args.iter().for_each(|argument| collect_refs(argument, refs));
         }
-        Expr::VarRef(var) => found.push(var),
+        Expr::VarRef(var) => refs.push(var),
         Expr::Binary(binary) => {
-            refs_in(&binary.left, found);
-            refs_in(&binary.right, found);
+            collect_refs(&binary.left, refs);
+            collect_refs(&binary.right, refs);
         }
-        Expr::Paren(inner) => refs_in(inner, found),
+        Expr::Paren(inner) => collect_refs(inner, refs),
         _ => {}
     }
 }

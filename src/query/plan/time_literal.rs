@@ -113,9 +113,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_literal_is_a_date_a_date_and_a_time_or_a_full_timestamp() {
+    fn parses_dates_datetimes_and_timestamps() {
         let day = 1_451_606_400_000_000_000;
-        for (text, wanted) in [
+        for (text, expected) in [
             ("2016-01-01", Some(day)),
             ("2016-01-01 00:00:01", Some(day + 1_000_000_000)),
             ("2016-01-01 1:00:00", Some(day + 3_600_000_000_000)),
@@ -146,7 +146,7 @@ mod tests {
             ("2016-13-01", None),
             ("2016-1-01 00:00:00", None),
         ] {
-            assert_eq!(time_literal(text, None).ok(), wanted, "{text}");
+            assert_eq!(time_literal(text, None).ok(), expected, "{text}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub enum Type {
 impl Type {
     /// Returns the type with the higher precedence. From highest to lowest: float, integer, unsigned, string,
     /// boolean, tag.
-    pub fn stronger(self, other: Self) -> Self {
+    pub fn promote(self, other: Self) -> Self {
         if self.rank() >= other.rank() { self } else { other }
     }
 
@@ -93,8 +93,8 @@ impl From<DataType> for Type {
 }
 
 /// Converts a type to the AST's `::type` annotation.
-pub fn data_type(of: Type) -> Option<DataType> {
-    Some(match of {
+pub fn data_type(var_type: Type) -> Option<DataType> {
+    Some(match var_type {
         Type::Unknown => return None,
         Type::Float => DataType::Float,
         Type::Integer => DataType::Integer,
@@ -198,7 +198,7 @@ fn math_type(name: &str, types: &[Type]) -> Type {
     match name {
         _ if first != Type::Unknown && !first.is_number() => first,
         "abs" | "floor" | "ceil" | "round" => first,
-        "pow" => types.iter().copied().filter(|kind| kind.is_number()).fold(Type::Unknown, Type::stronger),
+        "pow" => types.iter().copied().filter(|kind| kind.is_number()).fold(Type::Unknown, Type::promote),
         _ => Type::Float,
     }
 }
@@ -253,7 +253,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef
             (Type::Unsigned, Type::Unsigned) => Some(Type::Unsigned),
             _ => (left.is_number() && right.is_number()).then_some(Type::Float),
         },
-        _ => (left.is_number() && right.is_number()).then(|| left.stronger(right)),
+        _ => (left.is_number() && right.is_number()).then(|| left.promote(right)),
     };
     result.ok_or_else(|| {
         type_error(binary, resolve, &format!("incompatible types: {} and {}", left.name(), right.name()))
@@ -266,13 +266,13 @@ fn type_error(
     resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type,
     text: &str,
 ) -> QueryError {
-    let mut shown = Expr::binary(binary.op, binary.left.clone(), binary.right.clone());
-    shown.walk_mut(&mut |expr| {
+    let mut annotated = Expr::binary(binary.op, binary.left.clone(), binary.right.clone());
+    annotated.walk_mut(&mut |expr| {
         if let Expr::VarRef(var) = expr
             && let Some(known) = data_type(resolve(var))
         {
             var.data_type = Some(known);
         }
     });
-    QueryError::statement(format!("type error: {shown}: {text}"))
+    QueryError::statement(format!("type error: {annotated}: {text}"))
 }

@@ -7,15 +7,15 @@ use tidemark_engine::scan::request::Expr as ScanExpr;
 use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
 
 use super::eval::{scan_expr, scan_op};
-use super::rewrite::{MeasurementAt, ResolvedSource, type_in};
+use super::rewrite::{ResolvedMeasurement, ResolvedSource, type_in_sources};
 use super::types::{Type, data_type};
 use crate::error::Result;
-use crate::tag_filter::matching;
+use crate::tag_filter::regex_filter;
 
 /// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
-pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
+pub fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
     let kind_of = |var: &VarRef| {
-        let kind = type_in(sources, var);
+        let kind = type_in_sources(sources, var);
         (var.data_type.is_none() && !var.is_time() && kind != Type::Tag).then(|| data_type(kind))?
     };
     let mut is_typed = true;
@@ -37,18 +37,18 @@ pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Exp
 /// Splits a condition into a series filter and a row filter.
 pub fn split_condition(
     condition: &Expr,
-    at: &MeasurementAt,
+    measurement: &ResolvedMeasurement,
 ) -> Result<(Option<TagFilter>, Option<ScanExpr>)> {
     let mut conjuncts = Vec::new();
-    gather(condition, &mut conjuncts);
+    collect_conjuncts(condition, &mut conjuncts);
     let mut series = Vec::new();
     let mut rows = Vec::new();
     for conjunct in conjuncts {
-        if let Some(filter) = tag_filter(conjunct, at) {
+        if let Some(filter) = tag_filter(conjunct, measurement) {
             series.push(filter);
             continue;
         }
-        rows.push(row_expr(conjunct, at)?);
+        rows.push(row_expr(conjunct, measurement)?);
     }
     let series = match series.len() {
         0 => None,
@@ -72,11 +72,11 @@ fn conjunction(mut conditions: Vec<ScanExpr>) -> Option<ScanExpr> {
     })
 }
 
-fn gather<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
+fn collect_conjuncts<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
     match condition.unparenthesized() {
         Expr::Binary(binary) if binary.op == BinaryOp::And => {
-            gather(&binary.left, out);
-            gather(&binary.right, out);
+            collect_conjuncts(&binary.left, out);
+            collect_conjuncts(&binary.right, out);
         }
         other => out.push(other),
     }
@@ -84,34 +84,35 @@ fn gather<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
 
 /// Returns whether a reference is a tag in this measurement. An untyped name is a tag unless it is a known
 /// field.
-fn is_tag(var: &VarRef, at: &MeasurementAt) -> bool {
+fn is_tag(var: &VarRef, measurement: &ResolvedMeasurement) -> bool {
     match var.data_type {
         Some(DataType::Tag) => true,
         None => {
-            let is_field =
-                at.schema.fields.binary_search_by(|(name, _)| name.as_slice().cmp(var.name.as_bytes()));
-            is_field.is_err() && !at.fields_elsewhere.contains(&var.name)
+            let is_field = measurement
+                .schema
+                .fields
+                .binary_search_by(|(name, _)| name.as_slice().cmp(var.name.as_bytes()));
+            is_field.is_err() && !measurement.fields_elsewhere.contains(&var.name)
         }
         Some(_) => false,
     }
 }
 
-fn row_expr(condition: &Expr, at: &MeasurementAt) -> Result<ScanExpr> {
+fn row_expr(condition: &Expr, measurement: &ResolvedMeasurement) -> Result<ScanExpr> {
     scan_expr(condition, &|expr| match expr {
         Expr::Binary(binary) => match (binary.left.unparenthesized(), binary.right.unparenthesized()) {
-            (Expr::VarRef(left), Expr::VarRef(right)) => {
-                tags_compared(binary.op, left, right, at).or_else(|| field_compared_with_tag(binary, at))
-            }
+            (Expr::VarRef(left), Expr::VarRef(right)) => compare_tags(binary.op, left, right, measurement)
+                .or_else(|| compare_field_with_tag(binary, measurement)),
             _ => None,
         },
-        other => reference(other, at),
+        other => translate_ref(other, measurement),
     })
 }
 
-fn reference(expr: &Expr, at: &MeasurementAt) -> Option<ScanExpr> {
+fn translate_ref(expr: &Expr, measurement: &ResolvedMeasurement) -> Option<ScanExpr> {
     match expr.unparenthesized() {
         Expr::VarRef(var) if var.is_time() => Some(ScanExpr::Time),
-        Expr::VarRef(var) if is_tag(var, at) => Some(ScanExpr::Tag(var.name.clone().into_bytes())),
+        Expr::VarRef(var) if is_tag(var, measurement) => Some(ScanExpr::Tag(var.name.clone().into_bytes())),
         Expr::VarRef(var) => Some(ScanExpr::Field(var.name.clone().into_bytes())),
         _ => None,
     }
@@ -119,46 +120,53 @@ fn reference(expr: &Expr, at: &MeasurementAt) -> Option<ScanExpr> {
 
 /// Translates a comparison of a field with a tag, which is false for a series without that tag. A missing tag
 /// equals the empty string only when it is compared with a literal.
-fn field_compared_with_tag(binary: &Binary, at: &MeasurementAt) -> Option<ScanExpr> {
+fn compare_field_with_tag(binary: &Binary, measurement: &ResolvedMeasurement) -> Option<ScanExpr> {
     use tidemark_engine::scan::request::BinaryOp::{And, NotEqual};
     let op = scan_op(binary.op).filter(|_| binary.op.is_comparison())?;
-    let (left, right) = (reference(&binary.left, at)?, reference(&binary.right, at)?);
+    let (left, right) =
+        (translate_ref(&binary.left, measurement)?, translate_ref(&binary.right, measurement)?);
     let tag = match (&left, &right) {
         (ScanExpr::Field(_), tag @ ScanExpr::Tag(_)) | (tag @ ScanExpr::Tag(_), ScanExpr::Field(_)) => {
             tag.clone()
         }
         _ => return None,
     };
-    let both = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
-    let is_present = both(NotEqual, tag, ScanExpr::Literal(Value::String(Vec::new())));
-    Some(both(And, is_present, both(op, left, right)))
+    let binary_expr = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
+    let is_present = binary_expr(NotEqual, tag, ScanExpr::Literal(Value::String(Vec::new())));
+    Some(binary_expr(And, is_present, binary_expr(op, left, right)))
 }
 
 /// Translates a comparison of two tags. They are equal only if the series has both with the same value.
-fn tags_compared(op: BinaryOp, left: &VarRef, right: &VarRef, at: &MeasurementAt) -> Option<ScanExpr> {
+fn compare_tags(
+    op: BinaryOp,
+    left: &VarRef,
+    right: &VarRef,
+    measurement: &ResolvedMeasurement,
+) -> Option<ScanExpr> {
     use tidemark_engine::scan::request::BinaryOp::{And, Equal, NotEqual, Or};
-    let is_both = [left, right].iter().all(|var| is_tag(var, at) && !var.is_time());
+    let are_both_tags = [left, right].iter().all(|var| is_tag(var, measurement) && !var.is_time());
     let (op, join) = match op {
-        BinaryOp::Equal if is_both => (Equal, And),
-        BinaryOp::NotEqual if is_both => (NotEqual, Or),
+        BinaryOp::Equal if are_both_tags => (Equal, And),
+        BinaryOp::NotEqual if are_both_tags => (NotEqual, Or),
         _ => return None,
     };
     let tag = |var: &VarRef| ScanExpr::Tag(var.name.clone().into_bytes());
-    let both = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
+    let binary_expr = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
     // `=` also requires the left tag to be present, and `!=` is also true if it is missing.
-    let missing = if join == And { NotEqual } else { Equal };
-    let first = both(missing, tag(left), ScanExpr::Literal(Value::String(Vec::new())));
-    Some(both(join, first, both(op, tag(left), tag(right))))
+    let presence_op = if join == And { NotEqual } else { Equal };
+    let presence_check = binary_expr(presence_op, tag(left), ScanExpr::Literal(Value::String(Vec::new())));
+    Some(binary_expr(join, presence_check, binary_expr(op, tag(left), tag(right))))
 }
 
 /// Converts a condition to a series filter. Returns `None` unless it only compares tags with literals.
-pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
+pub fn tag_filter(condition: &Expr, measurement: &ResolvedMeasurement) -> Option<TagFilter> {
     match condition.unparenthesized() {
         Expr::Boolean(constant) => Some(TagFilter::Constant(*constant)),
         Expr::Binary(binary) => match binary.op {
             op @ (BinaryOp::And | BinaryOp::Or) => {
                 let operands = condition.unparenthesized().operands(op).into_iter();
-                let filters: Option<Vec<_>> = operands.map(|operand| tag_filter(operand, at)).collect();
+                let filters: Option<Vec<_>> =
+                    operands.map(|operand| tag_filter(operand, measurement)).collect();
                 filters.map(if op == BinaryOp::And { TagFilter::all } else { TagFilter::any })
             }
             op => {
@@ -166,7 +174,7 @@ pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
                     (Expr::VarRef(var), value) | (value, Expr::VarRef(var)) => (var, value),
                     _ => return None,
                 };
-                if !is_tag(var, at) || var.is_time() {
+                if !is_tag(var, measurement) || var.is_time() {
                     return None;
                 }
                 let name = var.name.clone().into_bytes();
@@ -177,8 +185,8 @@ pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
                     (BinaryOp::NotEqual, Expr::String(value)) => {
                         Some(TagFilter::NotEqual { name, value: value.clone().into_bytes() })
                     }
-                    (BinaryOp::Matches, Expr::Regex(regex)) => Some(matching(regex, name, false)),
-                    (BinaryOp::NotMatches, Expr::Regex(regex)) => Some(matching(regex, name, true)),
+                    (BinaryOp::Matches, Expr::Regex(regex)) => Some(regex_filter(regex, name, false)),
+                    (BinaryOp::NotMatches, Expr::Regex(regex)) => Some(regex_filter(regex, name, true)),
                     _ => None,
                 }
             }
@@ -194,43 +202,43 @@ mod tests {
     use tidemark_influxql::parse_expr;
 
     use super::*;
-    use crate::source::Place;
+    use crate::source::PolicyName;
 
-    fn measurement() -> MeasurementAt {
+    fn test_measurement() -> ResolvedMeasurement {
         let schema = MeasurementSchema {
             measurement: b"m".to_vec(),
             fields: vec![(b"v".to_vec(), FieldType::Integer)],
             tag_keys: vec![b"a".to_vec(), b"b".to_vec()],
         };
-        let place = Place { database: "db".to_owned(), retention_policy: "autogen".to_owned() };
-        MeasurementAt { place, schema, fields_elsewhere: Vec::new() }
+        let place = PolicyName { database: "db".to_owned(), retention_policy: "autogen".to_owned() };
+        ResolvedMeasurement { policy: place, schema, fields_elsewhere: Vec::new() }
     }
 
     #[test]
-    fn a_condition_on_tags_alone_is_not_copied_and_names_of_fields_get_their_type() {
-        let at = measurement();
-        let sources = [ResolvedSource::Measurement(at)];
+    fn field_types_are_added_only_when_missing() {
+        let measurement = test_measurement();
+        let sources = [ResolvedSource::Measurement(measurement)];
         let condition = parse_expr("a = 'x' OR b = 'y' OR v::float > 1").expect("parses");
-        assert!(matches!(typed(&condition, &sources), Cow::Borrowed(_)));
+        assert!(matches!(with_field_types(&condition, &sources), Cow::Borrowed(_)));
         let condition = parse_expr("a = 'x' OR v > 1").expect("parses");
         let expected = parse_expr("a = 'x' OR v::integer > 1").expect("parses");
-        assert_eq!(typed(&condition, &sources).into_owned(), expected);
+        assert_eq!(with_field_types(&condition, &sources).into_owned(), expected);
     }
 
     #[test]
-    fn chains_of_one_operator_are_one_list() {
+    fn operator_chains_are_flattened() {
         let equal = |name: &str, value: &str| TagFilter::Equal {
             name: name.as_bytes().to_vec(),
             value: value.as_bytes().to_vec(),
         };
         let or = |values: &[&str]| TagFilter::Or(values.iter().map(|value| equal("a", value)).collect());
-        let filter = |text: &str| tag_filter(&parse_expr(text).expect("parses"), &measurement());
+        let filter = |text: &str| tag_filter(&parse_expr(text).expect("parses"), &test_measurement());
         assert_eq!(
             filter("a = '1' OR a = '2' OR a = '3' OR (a = '4' OR a = '5')"),
             Some(or(&["1", "2", "3", "4", "5"]))
         );
-        let both = TagFilter::And(vec![equal("b", "0"), or(&["1", "2"])]);
-        assert_eq!(filter("b = '0' AND (a = '1' OR a = '2')"), Some(both));
+        let binary_expr = TagFilter::And(vec![equal("b", "0"), or(&["1", "2"])]);
+        assert_eq!(filter("b = '0' AND (a = '1' OR a = '2')"), Some(binary_expr));
         assert_eq!(filter("a = '1' OR v = 2"), None);
         assert_eq!(filter("a =~ /^(1|2)$/"), Some(or(&["1", "2"])));
         let like = TagFilter::Matches { name: b"a".to_vec(), pattern: "x\\{y".to_owned() };

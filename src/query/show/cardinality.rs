@@ -6,20 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
-use tidemark_engine::task::sort::{let_go, union};
-use tidemark_influxql::ast::{CardinalityOf, Dimension, Expr, ShowCardinality};
+use tidemark_engine::task::sort::{drop_gradually, union};
+use tidemark_influxql::ast::{CardinalitySubject, Dimension, Expr, ShowCardinality};
 
-use super::schema::{self, Condition, Names};
+use super::schema::{self, Condition, MeasurementFilter};
 use super::tags::keys_matching;
-use super::{ROW_NS, Request};
+use super::{ROW_NS, ShowContext};
 use crate::error::{QueryError, Result};
-use crate::result::{Cell, Cut, ResultSink, Series};
+use crate::result::{Cell, ChunkSplit, ResultSink, Series};
 use crate::source::DataSource;
-use crate::tag_filter::refuse_compared_names;
+use crate::tag_filter::reject_compared_names;
 
 pub async fn cardinality(
     statement: &ShowCardinality,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
@@ -30,125 +30,133 @@ pub async fn cardinality(
         || statement.offset > 0;
     let is_estimate = !statement.exact
         && !has_clause
-        && matches!(statement.of, CardinalityOf::Series | CardinalityOf::Measurement);
+        && matches!(statement.subject, CardinalitySubject::Series | CardinalitySubject::Measurement);
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
-        let what = match &statement.of {
-            CardinalityOf::Series => "SHOW SERIES EXACT CARDINALITY",
-            CardinalityOf::Measurement => "SHOW MEASUREMENT EXACT CARDINALITY",
-            CardinalityOf::TagKey => "SHOW TAG KEY EXACT CARDINALITY",
-            CardinalityOf::TagValues(_) => "SHOW TAG VALUES EXACT CARDINALITY",
-            CardinalityOf::FieldKey => "SHOW FIELD KEY CARDINALITY",
+        let statement_name = match &statement.subject {
+            CardinalitySubject::Series => "SHOW SERIES EXACT CARDINALITY",
+            CardinalitySubject::Measurement => "SHOW MEASUREMENT EXACT CARDINALITY",
+            CardinalitySubject::TagKey => "SHOW TAG KEY EXACT CARDINALITY",
+            CardinalitySubject::TagValues(_) => "SHOW TAG VALUES EXACT CARDINALITY",
+            CardinalitySubject::FieldKey => "SHOW FIELD KEY CARDINALITY",
         };
-        return Err(QueryError::statement(format!("{what} doesn't support time in WHERE clause")));
+        return Err(QueryError::statement(format!("{statement_name} doesn't support time in WHERE clause")));
     }
     if is_estimate {
         let count = estimate(statement, request, source).await?;
-        return sink.series(counted(b"", Vec::new(), "cardinality estimation", count)).await;
+        return sink.series(count_series(b"", Vec::new(), "cardinality estimation", count)).await;
     }
-    let groups = count(statement, request, source).await?;
+    let groups = distinct_by_group(statement, request, source).await?;
     // Every series has one row, and OFFSET skips rows.
     if statement.offset > 0 {
         return Ok(());
     }
-    for ((measurement, tags), things) in groups {
-        if !things.is_empty() {
-            sink.series(counted(&measurement, tags, "count", things.len() as u64)).await?;
+    for ((measurement, tags), items) in groups {
+        if !items.is_empty() {
+            sink.series(count_series(&measurement, tags, "count", items.len() as u64)).await?;
         }
-        let_go(things, request.pace).await;
+        drop_gradually(items, request.budget).await;
     }
     Ok(())
 }
 
-fn counted(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count: u64) -> Series {
+fn count_series(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count: u64) -> Series {
     let count = Cell::Integer(i64::try_from(count).unwrap_or(i64::MAX));
-    Series { tags, cut: Cut::Rows, ..Series::from_rows(name, &[column], vec![vec![count]]) }
+    Series { tags, split: ChunkSplit::Rows, ..Series::from_rows(name, &[column], vec![vec![count]]) }
 }
 
 /// Counts exactly if the series keys fit in the query's memory limit. Otherwise sums the series counts of the
 /// shards.
 async fn estimate(
     statement: &ShowCardinality,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
     // A database that does not exist has nothing to count.
-    let Ok(places) = source.places(request.required_database()?) else { return Ok(0) };
-    let mut found = Vec::new();
-    let mut beyond_memory = 0;
-    for place in places {
-        if statement.of == CardinalityOf::Measurement {
-            let names = schema::measurements(source, &place, &Names::all(), request).await?;
-            found = union(found, names, request.pace).await;
+    let Ok(policies) = source.policies(request.required_database()?) else { return Ok(0) };
+    let mut distinct = Vec::new();
+    let mut estimated = 0;
+    for policy in policies {
+        if statement.subject == CardinalitySubject::Measurement {
+            let names = schema::measurements(source, &policy, &MeasurementFilter::all(), request).await?;
+            distinct = union(distinct, names, request.budget).await;
             continue;
         }
-        match schema::series(source, &place, &Names::all(), &Condition::default(), 0, request).await {
+        match schema::series(source, &policy, &MeasurementFilter::all(), &Condition::default(), 0, request)
+            .await
+        {
             Ok(keys) => {
-                found = union(found, keys, request.pace).await;
+                distinct = union(distinct, keys, request.budget).await;
             }
             Err(QueryError::Memory { .. }) => {
-                beyond_memory += schema::cost(source, &place, request).await?.series;
+                estimated += schema::cost(source, &policy, request).await?.series;
             }
             Err(error) => return Err(error),
         }
     }
-    let count = found.len() as u64;
-    let_go(found, request.pace).await;
-    Ok(count + beyond_memory)
+    let count = distinct.len() as u64;
+    drop_gradually(distinct, request.budget).await;
+    Ok(count + estimated)
 }
 
 /// A measurement name and a tag set. The name is empty when measurements are being counted.
 type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
 /// Returns the distinct items in each group.
-async fn count(
+async fn distinct_by_group(
     statement: &ShowCardinality,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<BTreeMap<Group, BTreeSet<Vec<u8>>>> {
     let condition = Condition::new(statement.condition.as_ref(), request)?;
-    condition.expr.iter().try_for_each(refuse_compared_names)?;
+    condition.expr.iter().try_for_each(reject_compared_names)?;
     let mut groups: BTreeMap<Group, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    for (place, names) in Names::by_place(&statement.sources, request, source)? {
-        let wanted_keys = match &statement.of {
-            CardinalityOf::TagValues(keys) => keys_matching(keys, source, &place, &names, request).await?,
+    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
+        let selected_keys = match &statement.subject {
+            CardinalitySubject::TagValues(keys) => {
+                keys_matching(keys, source, &policy, &names, request).await?
+            }
             _ => Vec::new(),
         };
-        let needs_schema = statement.of == CardinalityOf::FieldKey || !statement.dimensions.is_empty();
+        let needs_schema =
+            statement.subject == CardinalitySubject::FieldKey || !statement.dimensions.is_empty();
         let schemas = match needs_schema {
-            true => schema::schema(source, &place, &names, TimeRange::ALL, request).await?,
+            true => schema::schema(source, &policy, &names, TimeRange::ALL, request).await?,
             false => Vec::new(),
         };
         let all_tags: BTreeSet<&[u8]> =
             schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
         let grouping = dimensions(&statement.dimensions, &all_tags)?;
-        for key in schema::series(source, &place, &names, &condition, 0, request).await? {
+        for key in schema::series(source, &policy, &names, &condition, 0, request).await? {
             let measurement = series_key::measurement(&key).into_owned();
             let tags = grouping
                 .iter()
                 .map(|tag| (tag.clone(), series_key::tag_value(&key, tag).unwrap_or_default().into_owned()))
                 .collect();
-            let name =
-                if statement.of == CardinalityOf::Measurement { Vec::new() } else { measurement.clone() };
-            request.pace.spent(ROW_NS).await;
-            let things = groups.entry((name, tags)).or_default();
-            match &statement.of {
-                CardinalityOf::Series => {
-                    things.insert(key);
+            let name = if statement.subject == CardinalitySubject::Measurement {
+                Vec::new()
+            } else {
+                measurement.clone()
+            };
+            request.budget.consume(ROW_NS).await;
+            let items = groups.entry((name, tags)).or_default();
+            match &statement.subject {
+                CardinalitySubject::Series => {
+                    items.insert(key);
                 }
-                CardinalityOf::Measurement => {
-                    things.insert(measurement);
+                CardinalitySubject::Measurement => {
+                    items.insert(measurement);
                 }
-                CardinalityOf::TagKey => {
-                    things.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()))
+                CardinalitySubject::TagKey => {
+                    items.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()))
                 }
-                CardinalityOf::TagValues(_) => things.extend(
+                CardinalitySubject::TagValues(_) => items.extend(
                     series_key::tags(&key)
-                        .filter(|(tag, _)| wanted_keys.iter().any(|wanted| wanted == tag.as_ref()))
+                        .filter(|(tag, _)| selected_keys.iter().any(|wanted| wanted == tag.as_ref()))
                         .map(|(_, value)| value.into_owned()),
                 ),
-                CardinalityOf::FieldKey => {
+                CardinalitySubject::FieldKey => {
                     let schema = schemas.iter().find(|schema| schema.measurement == measurement);
-                    things.extend(
+                    items.extend(
                         schema.into_iter().flat_map(|schema| &schema.fields).map(|(name, _)| name.clone()),
                     );
                 }

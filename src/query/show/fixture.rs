@@ -5,17 +5,17 @@ use std::cell::RefCell;
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::{FieldType, TagFilter, TimeRange, series_key};
 use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanChunk, ScanCost, ScanRequest,
+    MeasurementSchema, ScanChunk, ScanCost, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
-use tidemark_meta::{Command, Data};
+use tidemark_meta::{ClusterMeta, Command};
 
 use crate::error::{QueryError, Result};
-use crate::result::{Cell, Collected};
-use crate::source::{ChunkStream, DataSource, Place};
+use crate::result::{Cell, CollectingSink};
+use crate::source::{ChunkStream, DataSource, PolicyName};
 
 /// A data source with one database, `db0`. Each series has its fields and one timestamp.
-pub struct Catalog {
-    pub meta: RefCell<Data>,
+pub struct FakeSource {
+    pub meta: RefCell<ClusterMeta>,
     pub series: RefCell<Vec<(&'static str, Vec<(&'static str, FieldType)>, i64)>>,
 }
 
@@ -31,7 +31,7 @@ impl ChunkStream for NoStream {
     }
 }
 
-fn passes(filter: &TagFilter, key: &[u8]) -> bool {
+fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
     let tag = |name: &[u8]| series_key::tag_value(key, name).unwrap_or_default().into_owned();
     let search =
         |pattern: &str, value: &[u8]| regex::bytes::Regex::new(pattern).expect("compiles").is_match(value);
@@ -40,17 +40,17 @@ fn passes(filter: &TagFilter, key: &[u8]) -> bool {
         TagFilter::NotEqual { name, value } => tag(name) != *value,
         TagFilter::Matches { name, pattern } => search(pattern, &tag(name)),
         TagFilter::NotMatches { name, pattern } => !search(pattern, &tag(name)),
-        TagFilter::And(all) => all.iter().all(|filter| passes(filter, key)),
-        TagFilter::Or(any) => any.iter().any(|filter| passes(filter, key)),
+        TagFilter::And(all) => all.iter().all(|filter| matches_filter(filter, key)),
+        TagFilter::Or(any) => any.iter().any(|filter| matches_filter(filter, key)),
         TagFilter::Constant(constant) => *constant,
     }
 }
 
-impl Catalog {
+impl FakeSource {
     /// Returns the data set from which the expected results were recorded.
     pub fn recorded() -> Self {
         use FieldType::*;
-        let mut meta = Data::default();
+        let mut meta = ClusterMeta::default();
         let create = |name: &str| Command::CreateDatabase { name: name.into(), spec: None, autocreate: true };
         tidemark_meta::apply::apply(&mut meta, &create("db0")).expect("created");
         let series = vec![
@@ -68,33 +68,35 @@ impl Catalog {
     }
 }
 
-impl DataSource for Catalog {
+impl DataSource for FakeSource {
     type Stream = NoStream;
 
-    fn place(&self, database: &str, retention_policy: &str) -> Result<Place> {
+    fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let meta = self.meta.borrow();
         let Some(info) = meta.database(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
         match info.retention_policy(retention_policy) {
-            Some(policy) => Ok(Place { database: database.into(), retention_policy: policy.name.clone() }),
+            Some(policy) => {
+                Ok(PolicyName { database: database.into(), retention_policy: policy.name.clone() })
+            }
             None => Err(QueryError::statement(format!("retention policy not found: {retention_policy}"))),
         }
     }
 
-    fn places(&self, database: &str) -> Result<Vec<Place>> {
-        Ok(vec![self.place(database, "")?])
+    fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
+        Ok(vec![self.resolve_policy(database, "")?])
     }
 
-    fn group_ranges(&self, _: &Place, _: TimeRange) -> Vec<TimeRange> {
+    fn group_ranges(&self, _: &PolicyName, _: TimeRange) -> Vec<TimeRange> {
         vec![TimeRange::ALL]
     }
 
-    fn shard_count(&self, _: &Place, _: TimeRange) -> u64 {
+    fn shard_count(&self, _: &PolicyName, _: TimeRange) -> u64 {
         1
     }
 
-    async fn catalog(&self, _: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>> {
+    async fn query_schema(&self, _: &PolicyName, request: &SchemaQuery) -> Result<Vec<SchemaQueryReply>> {
         let all = self.series.borrow();
         let chosen = all.iter().filter(|(key, _, time)| {
             let measurement = series_key::measurement(key.as_bytes());
@@ -103,26 +105,27 @@ impl DataSource for Catalog {
                     .measurements
                     .as_ref()
                     .is_none_or(|names| names.iter().any(|name| *name == *measurement))
-                && request.series.as_ref().is_none_or(|filter| passes(filter, key.as_bytes()))
+                && request.series.as_ref().is_none_or(|filter| matches_filter(filter, key.as_bytes()))
         });
         // Simulates two cores so that replies must be merged.
         let mut replies = Vec::new();
         for core in 0..2 {
-            let mine: Vec<_> = chosen.clone().filter(|(key, ..)| key.len() % 2 == core).collect();
+            let core_series: Vec<_> = chosen.clone().filter(|(key, ..)| key.len() % 2 == core).collect();
             let measurement = |key: &str| series_key::measurement(key.as_bytes()).into_owned();
-            let mut names: Vec<_> = mine.iter().map(|(key, ..)| measurement(key)).collect();
+            let mut names: Vec<_> = core_series.iter().map(|(key, ..)| measurement(key)).collect();
             names.sort();
             names.dedup();
-            replies.push(match &request.what {
-                CatalogKind::Measurements => CatalogReply::Measurements(names),
-                CatalogKind::Series | CatalogKind::FirstSeries { .. } => {
-                    let mut keys: Vec<_> = mine.iter().map(|(key, ..)| key.as_bytes().to_vec()).collect();
+            replies.push(match &request.kind {
+                SchemaQueryKind::Measurements => SchemaQueryReply::Measurements(names),
+                SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
+                    let mut keys: Vec<_> =
+                        core_series.iter().map(|(key, ..)| key.as_bytes().to_vec()).collect();
                     keys.sort();
-                    CatalogReply::Series(keys)
+                    SchemaQueryReply::Series(keys)
                 }
-                CatalogKind::TagValues { keys } => {
+                SchemaQueryKind::TagValues { keys } => {
                     let mut values = Vec::new();
-                    for (key, ..) in mine {
+                    for (key, ..) in core_series {
                         for (tag, value) in series_key::tags(key.as_bytes()) {
                             if keys.iter().any(|wanted| *wanted == *tag) {
                                 values.push((measurement(key), tag.into_owned(), value.into_owned()));
@@ -131,15 +134,17 @@ impl DataSource for Catalog {
                     }
                     values.sort();
                     values.dedup();
-                    CatalogReply::TagValues(values)
+                    SchemaQueryReply::TagValues(values)
                 }
-                CatalogKind::Schema => CatalogReply::Schema(
+                SchemaQueryKind::Schema => SchemaQueryReply::Schema(
                     names
                         .into_iter()
                         .map(|name| {
                             let mut schema =
                                 MeasurementSchema { measurement: name.clone(), ..Default::default() };
-                            for (key, fields, _) in mine.iter().filter(|(key, ..)| measurement(key) == name) {
+                            for (key, fields, _) in
+                                core_series.iter().filter(|(key, ..)| measurement(key) == name)
+                            {
                                 let fields =
                                     fields.iter().map(|(name, kind)| (name.as_bytes().to_vec(), *kind));
                                 schema.fields.extend(fields);
@@ -154,22 +159,22 @@ impl DataSource for Catalog {
                         })
                         .collect(),
                 ),
-                CatalogKind::Cost => CatalogReply::Cost(ScanCost::default()),
+                SchemaQueryKind::Cost => SchemaQueryReply::Cost(ScanCost::default()),
             });
         }
         Ok(replies)
     }
 
-    async fn scan(&self, _: &Place, _: &ScanRequest) -> Result<Vec<NoStream>> {
+    async fn scan(&self, _: &PolicyName, _: &ScanRequest) -> Result<Vec<NoStream>> {
         Ok(Vec::new())
     }
 }
 
 /// Formats a result on one line: `name{tags}: a b, c d`.
-pub fn print(answer: &Collected) -> String {
+pub fn print(result: &CollectingSink) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut out = Vec::new();
-    for series in &answer.series {
+    for series in &result.series {
         let mut name = text(&series.name);
         if !series.tags.is_empty() {
             let tags: Vec<_> =

@@ -3,7 +3,7 @@
 use tidemark_engine::model::NodeId;
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
-use tidemark_meta::{Data, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
+use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
 use crate::error::{QueryError, Result};
@@ -41,16 +41,26 @@ async fn send(sink: &mut impl ResultSink, name: &str, columns: &[&str], rows: Ve
 }
 
 /// Lists the databases that the user may read or write.
-pub async fn databases(meta: &Data, user: Option<&UserInfo>, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn databases(
+    meta: &ClusterMeta,
+    user: Option<&UserInfo>,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
     let visible = |name: &str| {
-        user.is_none_or(|user| user.may(Privilege::Read, name) || user.may(Privilege::Write, name))
+        user.is_none_or(|user| {
+            user.is_authorized(Privilege::Read, name) || user.is_authorized(Privilege::Write, name)
+        })
     };
     let databases = meta.databases.iter().filter(|database| visible(&database.name));
     let rows = databases.map(|database| vec![Cell::text(database.name.as_str())]).collect();
     send(sink, "databases", &["name"], rows).await
 }
 
-pub async fn retention_policies(meta: &Data, database: &str, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn retention_policies(
+    meta: &ClusterMeta,
+    database: &str,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
     let Some(database) = meta.database(database) else {
         return Err(QueryError::statement(format!("database not found: {database}")));
     };
@@ -67,12 +77,12 @@ pub async fn retention_policies(meta: &Data, database: &str, sink: &mut impl Res
     send(sink, "", &["name", "duration", "shardGroupDuration", "replicaN", "default"], rows).await
 }
 
-pub async fn users(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn users(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
     let row = |user: &UserInfo| vec![Cell::text(user.name.as_str()), Cell::Boolean(user.admin)];
     send(sink, "", &["user", "admin"], meta.users.iter().map(row).collect()).await
 }
 
-pub async fn grants(meta: &Data, user: &str, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut impl ResultSink) -> Result<()> {
     let Some(user) = meta.user(user) else {
         return Err(QueryError::statement("user not found"));
     };
@@ -85,7 +95,7 @@ pub async fn grants(meta: &Data, user: &str, sink: &mut impl ResultSink) -> Resu
 }
 
 pub async fn continuous_queries(
-    meta: &Data,
+    meta: &ClusterMeta,
     may_read: impl Fn(&str) -> bool,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
@@ -99,7 +109,7 @@ pub async fn continuous_queries(
 }
 
 /// Lists subscriptions by database, omitting databases that have none.
-pub async fn subscriptions(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn subscriptions(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
     for database in &meta.databases {
         let mut rows = Vec::new();
         for policy in &database.retention_policies {
@@ -125,17 +135,17 @@ pub async fn subscriptions(meta: &Data, sink: &mut impl ResultSink) -> Result<()
 }
 
 /// Formats a shard group's expiry time, which is its end plus the retention duration.
-fn expiry(end: i64, duration: i64) -> String {
-    seconds(end.saturating_add(duration))
+fn format_expiry(end: i64, duration: i64) -> String {
+    format_time(end.saturating_add(duration))
 }
 
 /// Formats a timestamp in whole seconds, as InfluxDB does for shard group bounds.
-fn seconds(time: i64) -> String {
+fn format_time(time: i64) -> String {
     rfc3339(time.div_euclid(SECOND).saturating_mul(SECOND))
 }
 
 /// Formats a shard owner, with a suffix if it is still copying the shard or is leaving.
-fn shown(owner: &ShardOwner) -> String {
+fn format_owner(owner: &ShardOwner) -> String {
     match owner.state {
         OwnerState::Joining => format!("{} (copying)", owner.node),
         OwnerState::Serving => owner.node.to_string(),
@@ -143,7 +153,7 @@ fn shown(owner: &ShardOwner) -> String {
     }
 }
 
-pub async fn shards(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn shards(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
     let columns = [
         "id",
         "database",
@@ -159,15 +169,15 @@ pub async fn shards(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
                 let row = |shard: &ShardInfo| {
-                    let owners: Vec<String> = shard.owners.iter().map(shown).collect();
+                    let owners: Vec<String> = shard.owners.iter().map(format_owner).collect();
                     vec![
                         integer(shard.id.0),
                         Cell::text(database.name.as_str()),
                         Cell::text(policy.name.as_str()),
                         integer(group.id.0),
-                        Cell::text(seconds(group.start)),
-                        Cell::text(seconds(group.end)),
-                        Cell::text(expiry(group.end, policy.duration)),
+                        Cell::text(format_time(group.start)),
+                        Cell::text(format_time(group.end)),
+                        Cell::text(format_expiry(group.end, policy.duration)),
                         Cell::text(owners.join(",")),
                     ]
                 };
@@ -179,7 +189,7 @@ pub async fn shards(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
     Ok(())
 }
 
-pub async fn shard_groups(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn shard_groups(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
     let mut rows = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
@@ -188,9 +198,9 @@ pub async fn shard_groups(meta: &Data, sink: &mut impl ResultSink) -> Result<()>
                     integer(group.id.0),
                     Cell::text(database.name.as_str()),
                     Cell::text(policy.name.as_str()),
-                    Cell::text(seconds(group.start)),
-                    Cell::text(seconds(group.end)),
-                    Cell::text(expiry(group.end, policy.duration)),
+                    Cell::text(format_time(group.start)),
+                    Cell::text(format_time(group.end)),
+                    Cell::text(format_expiry(group.end, policy.duration)),
                 ]);
             }
         }
@@ -201,35 +211,35 @@ pub async fn shard_groups(meta: &Data, sink: &mut impl ResultSink) -> Result<()>
 
 /// Live node status that is not part of the cluster metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NodesNow {
+pub struct ClusterStatus {
     pub leader: Option<NodeId>,
     /// The nodes that are missing writes.
     pub behind: Vec<NodeId>,
     /// Lagging nodes with the age of their oldest missing write in nanoseconds, if known.
-    pub lacking: Vec<(NodeId, u64)>,
+    pub lag_ns: Vec<(NodeId, u64)>,
     /// Unreachable nodes with the time since last contact in nanoseconds.
-    pub silent: Vec<(NodeId, u64)>,
+    pub unreachable: Vec<(NodeId, u64)>,
 }
 
-fn whole_seconds(ns: u64) -> String {
+fn format_whole_seconds(ns: u64) -> String {
     format_duration_go(i64::try_from(ns).unwrap_or(i64::MAX) / SECOND * SECOND)
 }
 
-impl NodesNow {
-    fn is_well(&self, node: NodeId) -> bool {
-        !self.behind.contains(&node) && self.silent.iter().all(|(silent, _)| *silent != node)
+impl ClusterStatus {
+    fn is_healthy(&self, node: NodeId) -> bool {
+        !self.behind.contains(&node) && self.unreachable.iter().all(|(unreachable, _)| *unreachable != node)
     }
 
     fn state(&self, node: NodeId) -> String {
-        match self.silent.iter().find(|(silent, _)| *silent == node) {
-            Some((_, ns)) => format!("silent for {}", whole_seconds(*ns)),
+        match self.unreachable.iter().find(|(unreachable, _)| *unreachable == node) {
+            Some((_, ns)) => format!("silent for {}", format_whole_seconds(*ns)),
             None if self.behind.contains(&node) => "catching up".to_owned(),
             None => "up".to_owned(),
         }
     }
 }
 
-pub async fn servers(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut impl ResultSink) -> Result<()> {
     let row = |node: &NodeInfo, role: &str| {
         let version = meta.members.iter().find(|member| member.node == node.id);
         vec![
@@ -237,24 +247,28 @@ pub async fn servers(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) ->
             Cell::text(node.http_address.as_str()),
             Cell::text(node.tcp_address.as_str()),
             Cell::text(role),
-            Cell::text(now.state(node.id)),
+            Cell::text(status.state(node.id)),
             Cell::text(version.map_or("", |member| &member.version)),
         ]
     };
     let columns = ["id", "http_addr", "tcp_addr", "role", "state", "version"];
     let data = meta.nodes.iter().filter(|node| node.is_data).map(|node| row(node, "data"));
     send(sink, "data_nodes", &columns, data.collect()).await?;
-    let role = |node: &NodeInfo| if now.leader == Some(node.id) { "leader" } else { "follower" };
+    let role = |node: &NodeInfo| if status.leader == Some(node.id) { "leader" } else { "follower" };
     let meta = meta.nodes.iter().filter(|node| node.is_meta).map(|node| row(node, role(node)));
     send(sink, "meta_nodes", &columns, meta.collect()).await
 }
 
 /// Lists every shard with its target and up-to-date replica counts. Under-replicated shards come first,
 /// starting with those that have the fewest replicas.
-pub async fn replication(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) -> Result<()> {
-    let owner = |owner: &ShardOwner| match now.is_well(owner.node) {
-        true => shown(owner),
-        false => format!("{} ({})", owner.node, now.state(owner.node)),
+pub async fn replication(
+    meta: &ClusterMeta,
+    status: &ClusterStatus,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    let owner = |owner: &ShardOwner| match status.is_healthy(owner.node) {
+        true => format_owner(owner),
+        false => format!("{} ({})", owner.node, status.state(owner.node)),
     };
     let mut rows = Vec::new();
     for database in &meta.databases {
@@ -262,24 +276,24 @@ pub async fn replication(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink
             let shards =
                 policy.live_groups().flat_map(|group| group.shards.iter().map(move |shard| (group, shard)));
             for (group, shard) in shards {
-                let wanted = u64::from(policy.replica_n.max(1));
-                let current = shard.serving().filter(|node| now.is_well(*node)).count() as u64;
-                let lacked = now.lacking.iter().filter(|(node, _)| shard.is_on(*node)).map(|(_, ns)| *ns);
+                let target = u64::from(policy.replica_n.max(1));
+                let current = shard.serving().filter(|node| status.is_healthy(*node)).count() as u64;
+                let lags_ns = status.lag_ns.iter().filter(|(node, _)| shard.is_on(*node)).map(|(_, ns)| *ns);
                 let row = vec![
                     integer(shard.id.0),
                     Cell::text(database.name.as_str()),
                     Cell::text(policy.name.as_str()),
-                    Cell::text(seconds(group.start)),
-                    integer(wanted),
+                    Cell::text(format_time(group.start)),
+                    integer(target),
                     integer(current),
-                    Cell::text(whole_seconds(lacked.max().unwrap_or(0))),
+                    Cell::text(format_whole_seconds(lags_ns.max().unwrap_or(0))),
                     Cell::text(shard.owners.iter().map(owner).collect::<Vec<_>>().join(",")),
                 ];
-                rows.push((if current < wanted { current } else { u64::MAX }, row));
+                rows.push((if current < target { current } else { u64::MAX }, row));
             }
         }
     }
-    rows.sort_by_key(|(safety, _)| *safety);
+    rows.sort_by_key(|(sort_key, _)| *sort_key);
     let columns =
         ["id", "database", "retention_policy", "start_time", "wanted", "current", "behind", "owners"];
     send(sink, "replication", &columns, rows.into_iter().map(|(_, row)| row).collect()).await

@@ -17,21 +17,21 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
-use tidemark_engine::task::sort::{let_go, sorted};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::sort::{drop_gradually, sorted};
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
 };
-use tidemark_meta::{Data, Privilege, UserInfo};
+use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
 
 use super::error::{QueryError, Result};
-use super::result::{Cell, Cut, ResultSink, Series};
+use super::result::{Cell, ChunkSplit, ResultSink, Series};
 use super::source::DataSource;
-use schema::{Condition, Names};
+use schema::{Condition, MeasurementFilter};
 
 /// The context of one statement.
 #[derive(Debug, Clone, Copy)]
-pub struct Request<'a> {
+pub struct ShowContext<'a> {
     /// The statement's resolved database, which replaces its `ON` clause. Empty if there is none.
     pub database: &'a str,
     /// The retention policy of a statement without sources. Empty means the database's default.
@@ -40,10 +40,10 @@ pub struct Request<'a> {
     pub now: i64,
     /// The memory limit per core for one schema query.
     pub budget_bytes: u64,
-    pub pace: &'a Pace,
+    pub budget: &'a YieldBudget,
 }
 
-impl<'a> Request<'a> {
+impl<'a> ShowContext<'a> {
     /// Returns the statement's database, or an error if there is none.
     pub fn required_database(&self) -> Result<&'a str> {
         if self.database.is_empty() { Err(QueryError::database_required()) } else { Ok(self.database) }
@@ -51,7 +51,7 @@ impl<'a> Request<'a> {
 }
 
 /// The rows per result chunk, and the approximate cost in nanoseconds of producing and encoding one row.
-const PIECE_ROWS: usize = 1_000;
+const CHUNK_ROWS: usize = 1_000;
 const ROW_NS: u64 = 300;
 
 /// LIMIT and OFFSET. A limit of 0 means unlimited.
@@ -63,55 +63,55 @@ struct Page {
 
 impl Page {
     /// Returns OFFSET + LIMIT, or 0 if there is no limit.
-    fn rows_read(&self) -> u64 {
+    fn rows_needed(&self) -> u64 {
         if self.limit == 0 { 0 } else { self.offset.saturating_add(self.limit) }
     }
 }
 
 /// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
-async fn send(
+async fn send_page(
     sink: &mut impl ResultSink,
-    pace: &Pace,
-    cut: Cut,
+    budget: &YieldBudget,
+    cut: ChunkSplit,
     name: &[u8],
     columns: &[&str],
     rows: impl Iterator<Item = Vec<Cell>>,
     page: Page,
 ) -> Result<()> {
     let (mut rows, mut at) = (rows, 0);
-    let end = if page.limit == 0 { u64::MAX } else { page.rows_read() };
-    let mut piece = Vec::new();
+    let end = if page.limit == 0 { u64::MAX } else { page.rows_needed() };
+    let mut chunk = Vec::new();
     while at < end
         && let Some(row) = rows.next()
     {
         if at >= page.offset {
-            piece.push(row);
+            chunk.push(row);
         }
         at += 1;
-        pace.spent(ROW_NS).await;
-        if piece.len() == PIECE_ROWS {
-            let piece = std::mem::take(&mut piece);
-            sink.series(Series { cut, ..Series::from_rows(name, columns, piece) }).await?;
+        budget.consume(ROW_NS).await;
+        if chunk.len() == CHUNK_ROWS {
+            let chunk = std::mem::take(&mut chunk);
+            sink.series(Series { split: cut, ..Series::from_rows(name, columns, chunk) }).await?;
         }
     }
-    if !piece.is_empty() {
-        sink.series(Series { cut, ..Series::from_rows(name, columns, piece) }).await?;
+    if !chunk.is_empty() {
+        sink.series(Series { split: cut, ..Series::from_rows(name, columns, chunk) }).await?;
     }
-    let_go(rows, pace).await;
+    drop_gradually(rows, budget).await;
     Ok(())
 }
 
 /// A series' measurement and tags.
-type Parts = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
+type ParsedKey = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-fn parts(key: &[u8]) -> Parts {
+fn parse_key(key: &[u8]) -> ParsedKey {
     let tags = series_key::tags(key).map(|(tag, value)| (tag.into_owned(), value.into_owned()));
     (series_key::measurement(key).into_owned(), tags.collect())
 }
 
 pub async fn series(
     statement: &ShowSeries,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
@@ -119,37 +119,38 @@ pub async fn series(
     let page = Page { limit: statement.limit, offset: statement.offset };
     // Series are sorted by unescaped measurement and tags. With a time range, InfluxDB queries the shards
     // instead, so they are sorted by escaped key.
-    let mut keys: Vec<(Parts, Vec<u8>)> = Vec::new();
-    for (place, names) in Names::by_place(&statement.sources, request, source)? {
+    let mut keys: Vec<(ParsedKey, Vec<u8>)> = Vec::new();
+    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
         // InfluxDB's index is per database, so it lists all series if the retention policy has any shard.
-        let places = match condition.time {
-            Some(_) => vec![place],
-            None if source.group_ranges(&place, TimeRange::ALL).is_empty() => Vec::new(),
-            None => source.places(&place.database)?,
+        let policies = match condition.time {
+            Some(_) => vec![policy],
+            None if source.group_ranges(&policy, TimeRange::ALL).is_empty() => Vec::new(),
+            None => source.policies(&policy.database)?,
         };
-        for place in places {
-            let found = schema::series(source, &place, &names, &condition, page.rows_read(), request).await?;
+        for policy in policies {
+            let found =
+                schema::series(source, &policy, &names, &condition, page.rows_needed(), request).await?;
             let by_key = condition.time.is_some();
             keys.reserve(found.len());
             for key in found {
-                keys.push((if by_key { (key.clone(), Vec::new()) } else { parts(&key) }, key));
-                request.pace.spent(ROW_NS).await;
+                keys.push((if by_key { (key.clone(), Vec::new()) } else { parse_key(&key) }, key));
+                request.budget.consume(ROW_NS).await;
             }
         }
     }
-    let keys = sorted(keys, request.pace).await;
+    let keys = sorted(keys, request.budget).await;
     let rows = keys.into_iter().map(|(_, key)| vec![Cell::String(key)]);
-    send(sink, request.pace, Cut::Rows, b"", &["key"], rows, page).await
+    send_page(sink, request.budget, ChunkSplit::Rows, b"", &["key"], rows, page).await
 }
 
 pub async fn field_keys(
     statement: &ShowFieldKeys,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
-    for (place, names) in Names::by_place(&statement.sources, request, source)? {
+    for (place, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
         for schema in schema::schema(source, &place, &names, TimeRange::ALL, request).await? {
             // A field with several types is listed once per type, sorted by type name.
             let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
@@ -161,7 +162,7 @@ pub async fn field_keys(
         let columns = ["fieldKey", "fieldType"];
         let page = Page { limit: statement.limit, offset: statement.offset };
         let rows = fields.into_iter().map(row);
-        send(sink, request.pace, Cut::Rows, &measurement, &columns, rows, page).await?;
+        send_page(sink, request.budget, ChunkSplit::Rows, &measurement, &columns, rows, page).await?;
     }
     Ok(())
 }
@@ -169,9 +170,9 @@ pub async fn field_keys(
 /// Executes SHOW MEASUREMENTS. `meta` and `user` restrict `ON *.*` to the databases that the user may read.
 pub async fn measurements(
     statement: &ShowMeasurements,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
-    meta: &Data,
+    meta: &ClusterMeta,
     user: Option<&UserInfo>,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
@@ -180,21 +181,21 @@ pub async fn measurements(
     }
     let (scope, qualified) = scope(statement, request, meta, user)?;
     let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
-    let names = Names::new(&sources)?;
+    let names = MeasurementFilter::new(&sources)?;
     let mut rows = BTreeSet::new();
     for (database, retention_policy) in scope {
-        let places = match &retention_policy {
-            Some(policy) => vec![source.place(&database, policy)?],
-            None => source.places(&database)?,
+        let policies = match &retention_policy {
+            Some(policy) => vec![source.resolve_policy(&database, policy)?],
+            None => source.policies(&database)?,
         };
-        let holding = match &statement.condition {
-            Some(condition) => Some(measurements_where(condition, source, &places, request).await?),
+        let matching = match &statement.condition {
+            Some(condition) => Some(measurements_where(condition, source, &policies, request).await?),
             None => None,
         };
-        for place in places {
+        for place in policies {
             let mut found = schema::measurements(source, &place, &names, request).await?;
-            if let Some(holding) = &holding {
-                found.retain(|name| holding.contains(name));
+            if let Some(matching) = &matching {
+                found.retain(|name| matching.contains(name));
             }
             rows.extend(found.into_iter().map(|name| match qualified {
                 true => {
@@ -207,20 +208,20 @@ pub async fn measurements(
     let rows = rows.into_iter().map(|row| row.into_iter().map(Cell::String).collect());
     let page = Page { limit: statement.limit, offset: statement.offset };
     let columns: &[&str] = if qualified { &["name", "database", "retention policy"] } else { &["name"] };
-    send(sink, request.pace, Cut::Never, b"measurements", columns, rows, page).await
+    send_page(sink, request.budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
 }
 
 /// Returns the databases and retention policies to list (`None` means all policies), and whether the rows
 /// include those names. A nonexistent database yields an empty list.
 fn scope(
     statement: &ShowMeasurements,
-    request: &Request<'_>,
-    meta: &Data,
+    request: &ShowContext<'_>,
+    meta: &ClusterMeta,
     user: Option<&UserInfo>,
 ) -> Result<(Vec<(String, Option<String>)>, bool)> {
     let name = match &statement.on {
         Some(ShowOn { database: NameOrAll::All, retention_policy: Some(NameOrAll::All) }) => {
-            let readable = |name: &str| user.is_none_or(|user| user.may(Privilege::Read, name));
+            let readable = |name: &str| user.is_none_or(|user| user.is_authorized(Privilege::Read, name));
             let all = meta.databases.iter().filter(|database| readable(&database.name));
             return Ok((all.map(|database| (database.name.clone(), None)).collect(), true));
         }
@@ -248,33 +249,37 @@ fn scope(
 async fn measurements_where(
     condition: &Expr,
     source: &impl DataSource,
-    places: &[super::Place],
-    request: &Request<'_>,
+    policies: &[super::PolicyName],
+    request: &ShowContext<'_>,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
     let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
     let mut values: TagValues = BTreeMap::new();
     let mut names = BTreeSet::new();
-    for place in places {
-        names.extend(schema::measurements(source, place, &Names::all(), request).await?);
+    for policy in policies {
+        names.extend(schema::measurements(source, policy, &MeasurementFilter::all(), request).await?);
         if tags.is_empty() {
             continue;
         }
-        for (measurement, tag, value) in schema::tag_values(source, place, tags.clone(), request).await? {
+        for (measurement, tag, value) in schema::tag_values(source, policy, tags.clone(), request).await? {
             values.entry(tag).or_default().entry(measurement).or_default().push(value);
-            request.pace.spent(ROW_NS).await;
+            request.budget.consume(ROW_NS).await;
         }
     }
     let names: Vec<Vec<u8>> = names.into_iter().collect();
-    holding(condition, &names, &values)
+    matching_measurements(condition, &names, &values)
 }
 
 /// Tag values by tag key, then by measurement.
 type TagValues = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<Vec<u8>>>>;
 
-fn holding(condition: &Expr, names: &[Vec<u8>], values: &TagValues) -> Result<BTreeSet<Vec<u8>>> {
+fn matching_measurements(
+    condition: &Expr,
+    names: &[Vec<u8>],
+    values: &TagValues,
+) -> Result<BTreeSet<Vec<u8>>> {
     let binary = match condition {
-        Expr::Paren(inner) => return holding(inner, names, values),
+        Expr::Paren(inner) => return matching_measurements(inner, names, values),
         Expr::Binary(binary) => binary,
         // InfluxDB prints its syntax tree here.
         Expr::Boolean(value) => {
@@ -284,12 +289,15 @@ fn holding(condition: &Expr, names: &[Vec<u8>], values: &TagValues) -> Result<BT
     };
     let negated = match binary.op {
         BinaryOp::And => {
-            let right = holding(&binary.right, names, values)?;
-            return Ok(holding(&binary.left, names, values)?.intersection(&right).cloned().collect());
+            let right = matching_measurements(&binary.right, names, values)?;
+            return Ok(matching_measurements(&binary.left, names, values)?
+                .intersection(&right)
+                .cloned()
+                .collect());
         }
         BinaryOp::Or => {
-            let right = holding(&binary.right, names, values)?;
-            return Ok(holding(&binary.left, names, values)?.union(&right).cloned().collect());
+            let right = matching_measurements(&binary.right, names, values)?;
+            return Ok(matching_measurements(&binary.left, names, values)?.union(&right).cloned().collect());
         }
         BinaryOp::Equal | BinaryOp::Matches => false,
         BinaryOp::NotEqual | BinaryOp::NotMatches => true,
@@ -301,7 +309,7 @@ fn holding(condition: &Expr, names: &[Vec<u8>], values: &TagValues) -> Result<BT
     };
     let regex;
     let matches: &dyn Fn(&[u8]) -> bool = match &binary.right {
-        Expr::String(wanted) => &|value| value == wanted.as_bytes(),
+        Expr::String(expected) => &|value| value == expected.as_bytes(),
         Expr::Regex(pattern) => {
             regex = pattern.compile().map_err(QueryError::statement)?;
             &|value| regex.is_match(value)

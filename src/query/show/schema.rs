@@ -2,30 +2,30 @@
 
 use tidemark_engine::model::{TagFilter, TimeRange};
 use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, SeriesOrder,
+    MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
 use tidemark_engine::task::sort::sorted;
 use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_influxql::regex::Pattern;
 
-use super::Request;
+use super::ShowContext;
 use crate::error::{QueryError, Result};
-use crate::plan::condition::{self, Clock};
-use crate::plan::rewrite::place_of;
-use crate::source::merge_schema::merge_catalogs;
-use crate::source::{DataSource, Place};
+use crate::plan::condition::{self, TimeContext};
+use crate::plan::rewrite::resolve_policy;
+use crate::source::merge_schema::merge_schema_replies;
+use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::{self, tag_filter};
 
 /// The measurements that a FROM clause selects.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct MeasurementFilter {
     /// Set if there is no FROM clause.
     all: bool,
     exact: Vec<Vec<u8>>,
     patterns: Vec<Pattern>,
 }
 
-impl Names {
+impl MeasurementFilter {
     pub fn all() -> Self {
         Self { all: true, ..Self::default() }
     }
@@ -46,31 +46,31 @@ impl Names {
     }
 
     /// Groups the sources of a resolved statement by database and retention policy.
-    pub fn by_place(
+    pub fn by_policy(
         sources: &[Source],
-        request: &Request<'_>,
+        request: &ShowContext<'_>,
         source: &impl DataSource,
-    ) -> Result<Vec<(Place, Self)>> {
+    ) -> Result<Vec<(PolicyName, Self)>> {
         if sources.is_empty() {
-            let place = source.place(request.required_database()?, request.retention_policy)?;
-            return Ok(vec![(place, Self::all())]);
+            let policy = source.resolve_policy(request.required_database()?, request.retention_policy)?;
+            return Ok(vec![(policy, Self::all())]);
         }
-        let mut found: Vec<(Place, Self)> = Vec::new();
-        for named in sources {
-            let Source::Measurement(measurement) = named else {
+        let mut groups: Vec<(PolicyName, Self)> = Vec::new();
+        for from_source in sources {
+            let Source::Measurement(measurement) = from_source else {
                 return Err(QueryError::statement("invalid measurement"));
             };
-            let place = place_of(source, measurement)?;
-            let at = match found.iter().position(|(known, _)| *known == place) {
+            let policy = resolve_policy(source, measurement)?;
+            let at = match groups.iter().position(|(known, _)| *known == policy) {
                 Some(at) => at,
                 None => {
-                    found.push((place, Self::default()));
-                    found.len() - 1
+                    groups.push((policy, Self::default()));
+                    groups.len() - 1
                 }
             };
-            found[at].1.add(measurement)?;
+            groups[at].1.add(measurement)?;
         }
-        Ok(found)
+        Ok(groups)
     }
 
     fn add(&mut self, measurement: &Measurement) -> Result<()> {
@@ -91,11 +91,11 @@ impl Names {
     }
 
     /// Returns the selected names, or `None` for all measurements. Regexes are resolved with a schema query.
-    async fn listed(
+    async fn resolve(
         &self,
         source: &impl DataSource,
-        place: &Place,
-        request: &Request<'_>,
+        policy: &PolicyName,
+        request: &ShowContext<'_>,
     ) -> Result<Option<Vec<Vec<u8>>>> {
         if self.all {
             return Ok(None);
@@ -106,9 +106,9 @@ impl Names {
             exact.dedup();
             return Ok(Some(exact));
         }
-        let mut found = all_measurements(source, place, request).await?;
-        found.retain(|name| self.contains(name));
-        Ok(Some(found))
+        let mut names = all_measurements(source, policy, request).await?;
+        names.retain(|name| self.contains(name));
+        Ok(Some(names))
     }
 }
 
@@ -121,7 +121,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    pub fn new(condition: Option<&Expr>, request: &Request<'_>) -> Result<Self> {
+    pub fn new(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
         let condition = Self::split(condition, request)?;
         // An invalid series filter is rejected even if there are no series.
         if let Some(expr) = &condition.expr {
@@ -130,8 +130,8 @@ impl Condition {
         Ok(condition)
     }
 
-    fn split(condition: Option<&Expr>, request: &Request<'_>) -> Result<Self> {
-        let (expr, bounds) = condition::split(condition, Clock { now: request.now, zone: None })?;
+    fn split(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
+        let (expr, bounds) = condition::split(condition, TimeContext { now: request.now, zone: None })?;
         let time = (bounds.min.is_some() || bounds.max.is_some()).then(|| {
             let all = TimeRange::ALL;
             TimeRange::new(
@@ -144,7 +144,7 @@ impl Condition {
 
     /// Splits a clause without validating it. It may name fields, which the caller rejects later with a
     /// clearer error.
-    pub fn for_delete(condition: Option<&Expr>, request: &Request<'_>) -> Result<Self> {
+    pub fn for_delete(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
         Self::split(condition, request)
     }
 
@@ -153,99 +153,100 @@ impl Condition {
     }
 }
 
-async fn ask(
+async fn query_schema(
     source: &impl DataSource,
-    place: &Place,
-    request: &Request<'_>,
+    policy: &PolicyName,
+    request: &ShowContext<'_>,
     measurements: Option<Vec<Vec<u8>>>,
     time: TimeRange,
     series: Option<TagFilter>,
-    what: CatalogKind,
+    kind: SchemaQueryKind,
     limit: u64,
-) -> Result<Option<CatalogReply>> {
+) -> Result<Option<SchemaQueryReply>> {
     if measurements.as_ref().is_some_and(Vec::is_empty) || time.is_empty() {
         return Ok(None);
     }
     let budget_bytes = request.budget_bytes;
-    let question =
-        CatalogRequest { shards: Vec::new(), measurements, time, series, what, limit, budget_bytes };
-    Ok(merge_catalogs(source.catalog(place, &question).await?, request.pace).await)
+    let query = SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit, budget_bytes };
+    Ok(merge_schema_replies(source.query_schema(policy, &query).await?, request.budget).await)
 }
 
-fn unexpected<T>() -> Result<T> {
+fn unexpected_reply<T>() -> Result<T> {
     debug_assert!(false, "BUG: schema reply does not match the query kind");
     Err(QueryError::statement("BUG: schema reply does not match the query kind"))
 }
 
 async fn all_measurements(
     source: &impl DataSource,
-    place: &Place,
-    request: &Request<'_>,
+    policy: &PolicyName,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Measurements, 0).await? {
+    match query_schema(source, policy, request, None, TimeRange::ALL, None, SchemaQueryKind::Measurements, 0)
+        .await?
+    {
         None => Ok(Vec::new()),
-        Some(CatalogReply::Measurements(names)) => Ok(names),
-        Some(_) => unexpected(),
+        Some(SchemaQueryReply::Measurements(names)) => Ok(names),
+        Some(_) => unexpected_reply(),
     }
 }
 
 pub async fn measurements(
     source: &impl DataSource,
-    place: &Place,
-    names: &Names,
-    request: &Request<'_>,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    let mut found = all_measurements(source, place, request).await?;
+    let mut found = all_measurements(source, policy, request).await?;
     found.retain(|name| names.contains(name));
     Ok(found)
 }
 
 pub async fn schema(
     source: &impl DataSource,
-    place: &Place,
-    names: &Names,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
     time: TimeRange,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<MeasurementSchema>> {
-    let listed = names.listed(source, place, request).await?;
-    match ask(source, place, request, listed, time, None, CatalogKind::Schema, 0).await? {
+    let measurements = names.resolve(source, policy, request).await?;
+    match query_schema(source, policy, request, measurements, time, None, SchemaQueryKind::Schema, 0).await? {
         None => Ok(Vec::new()),
-        Some(CatalogReply::Schema(schemas)) => Ok(schemas),
-        Some(_) => unexpected(),
+        Some(SchemaQueryReply::Schema(schemas)) => Ok(schemas),
+        Some(_) => unexpected_reply(),
     }
 }
 
 /// Groups measurements by their series filter. The filter can differ because a name may be a field in only
 /// some measurements.
-async fn filters(
+async fn series_filters(
     source: &impl DataSource,
-    place: &Place,
-    names: &Names,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
     condition: &Condition,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)>> {
     let Some(expr) = &condition.expr else {
-        return Ok(vec![(None, names.listed(source, place, request).await?)]);
+        return Ok(vec![(None, names.resolve(source, policy, request).await?)]);
     };
     let compared = tag_filter::names(expr);
-    let mut found: Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)> = Vec::new();
-    for schema in schema(source, place, names, TimeRange::ALL, request).await? {
+    let mut groups: Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)> = Vec::new();
+    for schema in schema(source, policy, names, TimeRange::ALL, request).await? {
         let is_field = |name: &str| {
             compared.contains(&name)
                 && schema.fields.iter().any(|(field, _)| field == name.as_bytes())
                 && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
         };
         let filter = Some(tag_filter(expr, &is_field)?);
-        match found.iter_mut().find(|(known, _)| *known == filter) {
+        match groups.iter_mut().find(|(known, _)| *known == filter) {
             Some((_, measurements)) => measurements.get_or_insert_default().push(schema.measurement),
-            None => found.push((filter, Some(vec![schema.measurement]))),
+            None => groups.push((filter, Some(vec![schema.measurement]))),
         }
     }
-    Ok(found)
+    Ok(groups)
 }
 
 /// Concatenates lists, reusing the first one's allocation.
-fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
+fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
     let mut lists = lists.into_iter();
     let mut first = lists.next().unwrap_or_default();
     lists.for_each(|list| first.extend(list));
@@ -258,65 +259,74 @@ fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
 /// if there is a time range.
 pub async fn series(
     source: &impl DataSource,
-    place: &Place,
-    names: &Names,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
     condition: &Condition,
     count_max: u64,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
-    for (filter, measurements) in filters(source, place, names, condition, request).await? {
-        let what = match count_max > 0 && condition.time.is_none() {
-            true => CatalogKind::FirstSeries { order: SeriesOrder::Tags, rows: None },
-            false => CatalogKind::Series,
+    for (filter, measurements) in series_filters(source, policy, names, condition, request).await? {
+        let kind = match count_max > 0 && condition.time.is_none() {
+            true => SchemaQueryKind::TopSeries { order: SeriesOrder::Tags, rows: None },
+            false => SchemaQueryKind::Series,
         };
-        match ask(source, place, request, measurements, condition.time(), filter, what, count_max).await? {
+        match query_schema(source, policy, request, measurements, condition.time(), filter, kind, count_max)
+            .await?
+        {
             None => {}
-            Some(CatalogReply::Series(found)) => keys.push(found),
-            Some(_) => return unexpected(),
+            Some(SchemaQueryReply::Series(found)) => keys.push(found),
+            Some(_) => return unexpected_reply(),
         }
     }
-    Ok(sorted(joined(keys), request.pace).await)
+    Ok(sorted(concat(keys), request.budget).await)
 }
 
 /// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, only
 /// that many leading values are required per measurement.
 pub async fn tag_values_where(
     source: &impl DataSource,
-    place: &Place,
-    names: &Names,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
     keys: &[Vec<u8>],
     condition: &Condition,
     count_max: u64,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
     let mut values: Vec<Vec<_>> = Vec::new();
-    for (filter, measurements) in filters(source, place, names, condition, request).await? {
-        let what = CatalogKind::TagValues { keys: keys.to_vec() };
-        match ask(source, place, request, measurements, condition.time(), filter, what, count_max).await? {
+    for (filter, measurements) in series_filters(source, policy, names, condition, request).await? {
+        let kind = SchemaQueryKind::TagValues { keys: keys.to_vec() };
+        match query_schema(source, policy, request, measurements, condition.time(), filter, kind, count_max)
+            .await?
+        {
             None => {}
-            Some(CatalogReply::TagValues(found)) => values.push(found),
-            Some(_) => return unexpected(),
+            Some(SchemaQueryReply::TagValues(found)) => values.push(found),
+            Some(_) => return unexpected_reply(),
         }
     }
-    Ok(joined(values))
+    Ok(concat(values))
 }
 
 /// Returns (measurement, tag key, value) for all series.
 pub async fn tag_values(
     source: &impl DataSource,
-    place: &Place,
+    policy: &PolicyName,
     keys: Vec<Vec<u8>>,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    tag_values_where(source, place, &Names::all(), &keys, &Condition::default(), 0, request).await
+    tag_values_where(source, policy, &MeasurementFilter::all(), &keys, &Condition::default(), 0, request)
+        .await
 }
 
 /// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.
-pub async fn cost(source: &impl DataSource, place: &Place, request: &Request<'_>) -> Result<ScanCost> {
-    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Cost, 0).await? {
+pub async fn cost(
+    source: &impl DataSource,
+    policy: &PolicyName,
+    request: &ShowContext<'_>,
+) -> Result<ScanCost> {
+    match query_schema(source, policy, request, None, TimeRange::ALL, None, SchemaQueryKind::Cost, 0).await? {
         None => Ok(ScanCost::default()),
-        Some(CatalogReply::Cost(cost)) => Ok(cost),
-        Some(_) => unexpected(),
+        Some(SchemaQueryReply::Cost(cost)) => Ok(cost),
+        Some(_) => unexpected_reply(),
     }
 }

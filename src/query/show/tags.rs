@@ -9,93 +9,94 @@ use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
 use tidemark_influxql::regex::Pattern;
 
-use super::schema::{self, Condition, Names};
-use super::{Page, ROW_NS, Request, send};
+use super::schema::{self, Condition, MeasurementFilter};
+use super::{Page, ROW_NS, ShowContext, send_page};
 use crate::error::{QueryError, Result};
-use crate::result::{Cell, Cut, ResultSink};
+use crate::result::{Cell, ChunkSplit, ResultSink};
 use crate::source::DataSource;
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let places = source.places(request.required_database()?)?;
+    let policies = source.policies(request.required_database()?)?;
     let condition = Condition::new(statement.condition.as_ref(), request)?;
-    let names = Names::new(&statement.sources)?;
+    let names = MeasurementFilter::new(&statement.sources)?;
     let mut keys: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    for place in places {
+    for policy in policies {
         if condition.expr.is_none() {
-            for schema in schema::schema(source, &place, &names, condition.time(), request).await? {
+            for schema in schema::schema(source, &policy, &names, condition.time(), request).await? {
                 keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
             }
         } else {
-            for key in schema::series(source, &place, &names, &condition, 0, request).await? {
-                let of_measurement = keys.entry(series_key::measurement(&key).into_owned()).or_default();
-                of_measurement.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
-                request.pace.spent(ROW_NS).await;
+            for key in schema::series(source, &policy, &names, &condition, 0, request).await? {
+                let tag_keys = keys.entry(series_key::measurement(&key).into_owned()).or_default();
+                tag_keys.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
+                request.budget.consume(ROW_NS).await;
             }
         }
     }
     for (measurement, keys) in keys {
         let rows = keys.into_iter().map(|key| vec![Cell::String(key)]);
         let page = Page { limit: statement.limit, offset: statement.offset };
-        send(sink, request.pace, Cut::Series, &measurement, &["tagKey"], rows, page).await?;
+        send_page(sink, request.budget, ChunkSplit::Series, &measurement, &["tagKey"], rows, page).await?;
     }
     Ok(())
 }
 
 pub async fn tag_values(
     statement: &ShowTagValues,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let places = source.places(request.required_database()?)?;
+    let policies = source.policies(request.required_database()?)?;
     let mut condition = Condition::new(statement.condition.as_ref(), request)?;
     // `value` refers to the result column, not to a tag.
-    let of_value = condition.expr.as_ref().and_then(|expr| part(expr, true));
-    condition.expr = condition.expr.as_ref().and_then(|expr| part(expr, false));
-    let patterns = patterns(of_value.as_ref())?;
-    let names = Names::new(&statement.sources)?;
+    let value_condition = condition.expr.as_ref().and_then(|expr| extract_terms(expr, true));
+    condition.expr = condition.expr.as_ref().and_then(|expr| extract_terms(expr, false));
+    let patterns = compile_patterns(value_condition.as_ref())?;
+    let names = MeasurementFilter::new(&statement.sources)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
-    let count_max = if of_value.is_none() { page.rows_read() } else { 0 };
+    let count_max = if value_condition.is_none() { page.rows_needed() } else { 0 };
     let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
-    for place in places {
-        let keys = keys_matching(&statement.keys, source, &place, &names, request).await?;
+    for policy in policies {
+        let keys = keys_matching(&statement.keys, source, &policy, &names, request).await?;
         if keys.is_empty() {
             continue;
         }
         let found =
-            schema::tag_values_where(source, &place, &names, &keys, &condition, count_max, request).await?;
+            schema::tag_values_where(source, &policy, &names, &keys, &condition, count_max, request).await?;
         for (measurement, key, value) in found {
-            if match &of_value {
-                Some(expr) => value_holds(expr, &patterns, &value),
+            if match &value_condition {
+                Some(expr) => value_matches(expr, &patterns, &value),
                 None => true,
             } {
                 values.entry(measurement).or_default().insert((key, value));
             }
-            request.pace.spent(ROW_NS).await;
+            request.budget.consume(ROW_NS).await;
         }
     }
     for (measurement, pairs) in values {
         let rows = pairs.into_iter().map(|(key, value)| vec![Cell::String(key), Cell::String(value)]);
-        send(sink, request.pace, Cut::Series, &measurement, &["key", "value"], rows, page).await?;
+        send_page(sink, request.budget, ChunkSplit::Series, &measurement, &["key", "value"], rows, page)
+            .await?;
     }
     Ok(())
 }
 
 /// Returns the tag keys that a `WITH KEY` clause selects. Queries the schema unless the clause lists them.
 pub(super) async fn keys_matching(
-    wanted: &TagKeyMatch,
+    key_match: &TagKeyMatch,
     source: &impl DataSource,
-    place: &crate::Place,
-    names: &Names,
-    request: &Request<'_>,
+    policy: &crate::PolicyName,
+    names: &MeasurementFilter,
+    request: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
     let pattern;
-    let matches: &dyn Fn(&[u8]) -> bool = match wanted {
+    let matches: &dyn Fn(&[u8]) -> bool = match key_match {
         TagKeyMatch::Equal(key) => return Ok(vec![key.as_bytes().to_vec()]),
         TagKeyMatch::In(keys) => {
             let mut keys: Vec<&String> = keys.iter().collect();
@@ -113,32 +114,32 @@ pub(super) async fn keys_matching(
             &|tag| !pattern.is_match(tag)
         }
     };
-    let schemas = schema::schema(source, place, names, TimeRange::ALL, request).await?;
+    let schemas = schema::schema(source, policy, names, TimeRange::ALL, request).await?;
     let keys: BTreeSet<Vec<u8>> = schemas.into_iter().flat_map(|schema| schema.tag_keys).collect();
     Ok(keys.into_iter().filter(|key| matches(key)).collect())
 }
 
 /// Extracts the comparisons on `value` if `on_value` is set, and all other terms otherwise. An AND or OR that
 /// loses one operand is replaced by the other.
-fn part(expr: &Expr, of_value: bool) -> Option<Expr> {
+fn extract_terms(expr: &Expr, on_value: bool) -> Option<Expr> {
     match expr {
-        Expr::Paren(inner) => part(inner, of_value).map(|inner| Expr::Paren(Box::new(inner))),
+        Expr::Paren(inner) => extract_terms(inner, on_value).map(|inner| Expr::Paren(Box::new(inner))),
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
-            match (part(&binary.left, of_value), part(&binary.right, of_value)) {
+            match (extract_terms(&binary.left, on_value), extract_terms(&binary.right, on_value)) {
                 (Some(left), Some(right)) => Some(Expr::binary(binary.op, left, right)),
                 (left, right) => left.or(right),
             }
         }
         Expr::Binary(binary) => {
             let is_value = |side: &Expr| matches!(side, Expr::VarRef(var) if var.name == "value");
-            (of_value == (is_value(&binary.left) || is_value(&binary.right))).then(|| expr.clone())
+            (on_value == (is_value(&binary.left) || is_value(&binary.right))).then(|| expr.clone())
         }
-        other => (!of_value).then(|| other.clone()),
+        other => (!on_value).then(|| other.clone()),
     }
 }
 
 /// Compiles the regexes in a condition.
-fn patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
+fn compile_patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
     let mut regexes = Vec::new();
     if let Some(expr) = expr {
         expr.walk(&mut |expr| {
@@ -152,9 +153,9 @@ fn patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
 }
 
 /// Evaluates a condition on the `value` column. A comparison with anything but a string or regex is false.
-fn value_holds(expr: &Expr, patterns: &HashMap<Regex, Pattern>, value: &[u8]) -> bool {
+fn value_matches(expr: &Expr, patterns: &HashMap<Regex, Pattern>, value: &[u8]) -> bool {
     let binary = match expr {
-        Expr::Paren(inner) => return value_holds(inner, patterns, value),
+        Expr::Paren(inner) => return value_matches(inner, patterns, value),
         Expr::Binary(binary) => binary,
         _ => return true,
     };
@@ -162,10 +163,10 @@ fn value_holds(expr: &Expr, patterns: &HashMap<Regex, Pattern>, value: &[u8]) ->
     let other = if matches!(binary.left, Expr::VarRef(_)) { &binary.right } else { &binary.left };
     match (binary.op, other) {
         (BinaryOp::And, _) => {
-            value_holds(&binary.left, patterns, value) && value_holds(&binary.right, patterns, value)
+            value_matches(&binary.left, patterns, value) && value_matches(&binary.right, patterns, value)
         }
         (BinaryOp::Or, _) => {
-            value_holds(&binary.left, patterns, value) || value_holds(&binary.right, patterns, value)
+            value_matches(&binary.left, patterns, value) || value_matches(&binary.right, patterns, value)
         }
         (BinaryOp::Equal, Expr::String(text)) => text.as_bytes() == value,
         (BinaryOp::NotEqual, Expr::String(text)) => text.as_bytes() != value,

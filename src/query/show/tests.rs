@@ -5,20 +5,20 @@ use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::parse_statement;
 
-use super::fixture::{Catalog, print};
+use super::fixture::{FakeSource, print};
 use super::*;
-use crate::result::Collected;
+use crate::result::CollectingSink;
 
-fn ask(text: &str, on: &str) -> std::string::String {
-    let catalog = Catalog::recorded();
-    let pace = Pace::new();
+fn run_show(text: &str, database: &str) -> std::string::String {
+    let catalog = FakeSource::recorded();
+    let pace = YieldBudget::new();
     let (now, budget_bytes) = (1_000_000, 1 << 20);
     let meta = catalog.meta.borrow().clone();
-    let mut sink = Collected::default();
+    let mut sink = CollectingSink::default();
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let resolved = tidemark_influxql::ResolvedStatement::new(statement, on, "");
+    let resolved = tidemark_influxql::ResolvedStatement::new(statement, database, "");
     let request =
-        Request { database: resolved.database(), retention_policy: "", now, budget_bytes, pace: &pace };
+        ShowContext { database: resolved.database(), retention_policy: "", now, budget_bytes, budget: &pace };
     let result = block_on(async {
         match resolved.statement() {
             Statement::ShowMeasurements(show) => {
@@ -42,12 +42,12 @@ fn ask(text: &str, on: &str) -> std::string::String {
 
 fn check(cases: &[(&str, &str)]) {
     for (text, want) in cases {
-        assert_eq!(ask(text, "db0"), *want, "{text}");
+        assert_eq!(run_show(text, "db0"), *want, "{text}");
     }
 }
 
 #[test]
-fn measurements_are_listed_by_what_holds_for_them() {
+fn show_measurements_applies_filters() {
     check(&[
         ("SHOW MEASUREMENTS", "measurements: cpu, disk, gpu, notags, we ird"),
         ("SHOW MEASUREMENTS LIMIT 2 OFFSET 1", "measurements: disk, gpu"),
@@ -79,11 +79,11 @@ fn measurements_are_listed_by_what_holds_for_them() {
             "error: query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database",
         ),
     ]);
-    assert_eq!(ask("SHOW MEASUREMENTS", ""), "error: database name required");
+    assert_eq!(run_show("SHOW MEASUREMENTS", ""), "error: database name required");
 }
 
 #[test]
-fn series_are_listed_by_their_tags() {
+fn show_series_filters_by_tags() {
     let caeast = ": disk,host=server03,region=caeast, gpu,host=server03,region=caeast";
     check(&[
         (
@@ -111,7 +111,7 @@ fn series_are_listed_by_their_tags() {
         ),
         ("SHOW SERIES FROM disk WHERE value = 100", ": disk,host=server03,region=caeast"),
     ]);
-    assert_eq!(ask("SHOW SERIES", "nope"), "error: database not found: nope");
+    assert_eq!(run_show("SHOW SERIES", "nope"), "error: database not found: nope");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn tag_keys_and_values_are_listed_per_measurement() {
 }
 
 #[test]
-fn a_comparison_of_two_names_tests_which_tags_a_series_has() {
+fn comparing_two_names_tests_tag_presence() {
     check(&[
         ("SHOW TAG KEYS WHERE s != \"ok\"", "cpu: host, region"),
         ("SHOW TAG KEYS WHERE \"ok\" = s", "cpu: host, region"),
@@ -169,7 +169,7 @@ fn a_comparison_of_two_names_tests_which_tags_a_series_has() {
 }
 
 #[test]
-fn field_keys_have_their_types() {
+fn show_field_keys_lists_types() {
     check(&[
         (
             "SHOW FIELD KEYS",
@@ -183,7 +183,7 @@ fn field_keys_have_their_types() {
 }
 
 #[test]
-fn things_are_counted_per_measurement_and_tags() {
+fn cardinality_is_counted_per_measurement_and_tag_set() {
     check(&[
         ("SHOW SERIES CARDINALITY", ": 9"),
         ("SHOW SERIES CARDINALITY ON nope", ": 0"),
@@ -214,30 +214,35 @@ fn things_are_counted_per_measurement_and_tags() {
 }
 
 #[test]
-fn pages_of_many_series_come_in_pieces_and_give_way() {
-    let catalog = Catalog::recorded();
+fn large_results_are_chunked_and_yield() {
+    let catalog = FakeSource::recorded();
     let keys: Vec<&'static str> = (0..5_000).map(|at| &*format!("m,host=h{at:04}").leak()).collect();
     *catalog.series.borrow_mut() = keys.iter().map(|key| (*key, vec![("v", FieldType::Float)], 1)).collect();
-    let ask = |statement: &str| {
-        let pace = Pace::new();
-        let request = Request { database: "db0", retention_policy: "", now: 1, budget_bytes: 0, pace: &pace };
+    let run_show = |statement: &str| {
+        let pace = YieldBudget::new();
+        let request =
+            ShowContext { database: "db0", retention_policy: "", now: 1, budget_bytes: 0, budget: &pace };
         let Statement::ShowSeries(show) = parse_statement(statement).expect("parses") else { panic!() };
-        let mut sink = Collected::default();
-        let is_at_once = block_on(poll_once(series(&show, &request, &catalog, &mut sink))).is_some();
+        let mut sink = CollectingSink::default();
+        let is_ready_without_yield =
+            block_on(poll_once(series(&show, &request, &catalog, &mut sink))).is_some();
         sink.series.clear();
         block_on(series(&show, &request, &catalog, &mut sink)).expect("SHOW SERIES succeeds");
         let cells =
-            sink.series.iter().flat_map(|piece| (0..piece.rows()).map(|row| piece.values[0].get(row)));
+            sink.series.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.values[0].get(row)));
         let listed: Vec<_> = cells.collect();
-        (listed, sink.series.iter().map(Series::rows).collect::<Vec<_>>(), is_at_once)
+        (listed, sink.series.iter().map(Series::rows).collect::<Vec<_>>(), is_ready_without_yield)
     };
-    let wanted = |range: std::ops::Range<usize>| -> Vec<Cell> {
+    let expected = |range: std::ops::Range<usize>| -> Vec<Cell> {
         keys[range].iter().map(|key| Cell::String(key.as_bytes().to_vec())).collect()
     };
-    assert_eq!(ask("SHOW SERIES"), (wanted(0..5_000), vec![1_000; 5], false));
-    assert_eq!(ask("SHOW SERIES LIMIT 1200 OFFSET 600"), (wanted(600..1_800), vec![1_000, 200], false));
-    assert_eq!(ask("SHOW SERIES LIMIT 10 OFFSET 4995"), (wanted(4_995..5_000), vec![5], false));
-    assert_eq!(ask("SHOW SERIES OFFSET 5000"), (Vec::new(), Vec::new(), false));
+    assert_eq!(run_show("SHOW SERIES"), (expected(0..5_000), vec![1_000; 5], false));
+    assert_eq!(
+        run_show("SHOW SERIES LIMIT 1200 OFFSET 600"),
+        (expected(600..1_800), vec![1_000, 200], false)
+    );
+    assert_eq!(run_show("SHOW SERIES LIMIT 10 OFFSET 4995"), (expected(4_995..5_000), vec![5], false));
+    assert_eq!(run_show("SHOW SERIES OFFSET 5000"), (Vec::new(), Vec::new(), false));
     catalog.series.borrow_mut().truncate(3);
-    assert_eq!(ask("SHOW SERIES"), (wanted(0..3), vec![3], true));
+    assert_eq!(run_show("SHOW SERIES"), (expected(0..3), vec![3], true));
 }

@@ -7,14 +7,14 @@ use std::rc::Rc;
 
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::{Column, FieldType, TagFilter, TimeRange, Value, series_key};
-use tidemark_engine::scan::filter::{Division, Program, Verdict};
+use tidemark_engine::scan::filter::{Division, Program, SeriesMatch};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup,
-    ScanOutput, ScanRequest,
+    MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup, ScanOutput, ScanRequest, SchemaQuery,
+    SchemaQueryKind, SchemaQueryReply,
 };
 
-use super::{ChunkStream, DataSource, Place};
+use super::{ChunkStream, DataSource, PolicyName};
 use crate::error::{QueryError, Result};
 
 type Fields = BTreeMap<Vec<u8>, Value>;
@@ -24,7 +24,7 @@ type Fields = BTreeMap<Vec<u8>, Value>;
 pub struct MemorySource {
     /// Database → (default retention policy, retention policies).
     databases: BTreeMap<String, (String, Vec<String>)>,
-    rows: BTreeMap<Place, BTreeMap<Vec<u8>, BTreeMap<i64, Fields>>>,
+    rows: BTreeMap<PolicyName, BTreeMap<Vec<u8>, BTreeMap<i64, Fields>>>,
     /// The base cost reported for a scan. Series and value counts are added to it.
     pub files: ScanCost,
     /// The number of chunks that scans may still return before they block forever. `None` means unlimited.
@@ -47,43 +47,43 @@ impl MemorySource {
 
     pub fn create_retention_policy(&mut self, database: &str, name: &str, default: bool) {
         self.create_database(database);
-        if let Some((held, all)) = self.databases.get_mut(database) {
+        if let Some((existing, all)) = self.databases.get_mut(database) {
             if default {
-                *held = name.to_string();
+                *existing = name.to_string();
             }
-            if !all.iter().any(|held| held == name) {
+            if !all.iter().any(|existing| existing == name) {
                 all.push(name.to_string());
             }
         }
     }
 
-    pub fn write(&mut self, place: &Place, key: &[u8], time: i64, fields: Fields) {
-        let rows = self.rows.entry(place.clone()).or_default();
+    pub fn write(&mut self, policy: &PolicyName, key: &[u8], time: i64, fields: Fields) {
+        let rows = self.rows.entry(policy.clone()).or_default();
         let row = rows.entry(key.to_vec()).or_default().entry(time).or_default();
         row.extend(fields);
     }
 
     fn series<'a>(
         &'a self,
-        place: &Place,
+        policy: &PolicyName,
         measurement: &'a [u8],
     ) -> impl Iterator<Item = (&'a Vec<u8>, &'a BTreeMap<i64, Fields>)> {
         self.rows
-            .get(place)
+            .get(policy)
             .into_iter()
             .flatten()
             .filter(move |(key, _)| series_key::measurement(key).as_ref() == measurement)
     }
 
-    fn schemas(&self, place: &Place, time: TimeRange) -> Vec<MeasurementSchema> {
+    fn schemas(&self, policy: &PolicyName, time: TimeRange) -> Vec<MeasurementSchema> {
         let mut found: BTreeMap<Vec<u8>, MeasurementSchema> = BTreeMap::new();
-        for (key, rows) in self.rows.get(place).into_iter().flatten() {
+        for (key, rows) in self.rows.get(policy).into_iter().flatten() {
             let measurement = series_key::measurement(key).into_owned();
-            let near = |at: i64| {
+            let is_in_overlapping_group = |at: i64| {
                 let start = at.div_euclid(GROUP_SPAN) * GROUP_SPAN;
                 TimeRange::new(start, start.saturating_add(GROUP_SPAN)).overlaps(&time)
             };
-            if !rows.keys().any(|at| near(*at)) {
+            if !rows.keys().any(|at| is_in_overlapping_group(*at)) {
                 continue;
             }
             let schema = found.entry(measurement.clone()).or_default();
@@ -91,7 +91,7 @@ impl MemorySource {
             for (name, _) in series_key::tags(key) {
                 schema.tag_keys.push(name.into_owned());
             }
-            for (_, fields) in rows.iter().filter(|(at, _)| near(**at)) {
+            for (_, fields) in rows.iter().filter(|(at, _)| is_in_overlapping_group(**at)) {
                 for (name, value) in fields {
                     schema.fields.push((name.clone(), value.field_type()));
                 }
@@ -113,14 +113,14 @@ impl MemorySource {
 /// A stream of precomputed chunks.
 pub struct MemoryStream {
     chunks: VecDeque<ScanChunk>,
-    left: Rc<Cell<Option<usize>>>,
+    chunks_left: Rc<Cell<Option<usize>>>,
 }
 
 impl ChunkStream for MemoryStream {
     async fn next(&mut self) -> EngineResult<Option<ScanChunk>> {
-        match self.left.get() {
+        match self.chunks_left.get() {
             Some(0) => std::future::pending().await,
-            left => self.left.set(left.map(|left| left - 1)),
+            left => self.chunks_left.set(left.map(|left| left - 1)),
         }
         Ok(self.chunks.pop_front())
     }
@@ -133,58 +133,65 @@ impl ChunkStream for MemoryStream {
 impl DataSource for MemorySource {
     type Stream = MemoryStream;
 
-    fn place(&self, database: &str, retention_policy: &str) -> Result<Place> {
+    fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let Some((default, all)) = self.databases.get(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
         let name = if retention_policy.is_empty() { default } else { retention_policy };
-        if !all.iter().any(|held| held == name) {
+        if !all.iter().any(|existing| existing == name) {
             return Err(QueryError::statement(format!("retention policy not found: {name}")));
         }
-        Ok(Place { database: database.to_string(), retention_policy: name.to_string() })
+        Ok(PolicyName { database: database.to_string(), retention_policy: name.to_string() })
     }
 
-    fn places(&self, database: &str) -> Result<Vec<Place>> {
+    fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
         let Some((_, all)) = self.databases.get(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
         Ok(all
             .iter()
-            .map(|name| Place { database: database.to_string(), retention_policy: name.clone() })
+            .map(|name| PolicyName { database: database.to_string(), retention_policy: name.clone() })
             .collect())
     }
 
-    fn group_ranges(&self, _place: &Place, _time: TimeRange) -> Vec<TimeRange> {
+    fn group_ranges(&self, _place: &PolicyName, _time: TimeRange) -> Vec<TimeRange> {
         vec![TimeRange::ALL]
     }
 
-    fn shard_count(&self, _place: &Place, _time: TimeRange) -> u64 {
+    fn shard_count(&self, _place: &PolicyName, _time: TimeRange) -> u64 {
         1
     }
 
-    async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>> {
-        let mut schemas = self.schemas(place, request.time);
+    async fn query_schema(
+        &self,
+        policy: &PolicyName,
+        request: &SchemaQuery,
+    ) -> Result<Vec<SchemaQueryReply>> {
+        let mut schemas = self.schemas(policy, request.time);
         if let Some(names) = &request.measurements {
             schemas.retain(|schema| names.contains(&schema.measurement));
         }
-        Ok(vec![match &request.what {
-            CatalogKind::Measurements => {
-                CatalogReply::Measurements(schemas.into_iter().map(|schema| schema.measurement).collect())
+        Ok(vec![match &request.kind {
+            SchemaQueryKind::Measurements => {
+                SchemaQueryReply::Measurements(schemas.into_iter().map(|schema| schema.measurement).collect())
             }
-            CatalogKind::Schema => CatalogReply::Schema(schemas),
+            SchemaQueryKind::Schema => SchemaQueryReply::Schema(schemas),
             // Returning more series than requested is allowed.
-            CatalogKind::Series | CatalogKind::FirstSeries { .. } => {
-                let named = |key: &[u8]| {
+            SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
+                let is_selected = |key: &[u8]| {
                     let wanted = request.measurements.as_ref();
                     wanted.is_none_or(|names| names.iter().any(|name| *name == *series_key::measurement(key)))
                 };
-                let keys = self.rows.get(place).into_iter().flatten().map(|(key, _)| key);
-                let holds = |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| passes(filter, key));
-                CatalogReply::Series(keys.filter(|key| named(key)).filter(holds).cloned().collect())
+                let keys = self.rows.get(policy).into_iter().flatten().map(|(key, _)| key);
+                let is_match =
+                    |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| matches_filter(filter, key));
+                SchemaQueryReply::Series(
+                    keys.filter(|key| is_selected(key)).filter(is_match).cloned().collect(),
+                )
             }
-            CatalogKind::TagValues { keys } => {
+            SchemaQueryKind::TagValues { keys } => {
                 let mut values = Vec::new();
-                for key in self.rows.get(place).into_iter().flatten().map(|(key, _)| key) {
+                for key in self.rows.get(policy).into_iter().flatten().map(|(key, _)| key) {
                     for (name, value) in series_key::tags(key) {
                         if keys.iter().any(|wanted| wanted == name.as_ref()) {
                             values.push((
@@ -197,52 +204,57 @@ impl DataSource for MemorySource {
                 }
                 values.sort();
                 values.dedup();
-                CatalogReply::TagValues(values)
+                SchemaQueryReply::TagValues(values)
             }
-            CatalogKind::Cost => {
+            SchemaQueryKind::Cost => {
                 let wanted = request.measurements.as_deref().unwrap_or_default();
                 let chosen =
-                    |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| passes(filter, key));
+                    |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| matches_filter(filter, key));
                 let mut cost = self.files;
                 for (_, rows) in
-                    wanted.iter().flat_map(|name| self.series(place, name)).filter(|row| chosen(&row.0))
+                    wanted.iter().flat_map(|name| self.series(policy, name)).filter(|row| chosen(&row.0))
                 {
                     let rows = rows.range(request.time.start..request.time.end.max(request.time.start));
                     cost.series += 1;
                     cost.cached_values += rows.map(|(_, fields)| fields.len() as u64).sum::<u64>();
                 }
-                CatalogReply::Cost(cost)
+                SchemaQueryReply::Cost(cost)
             }
         }])
     }
 
-    async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<MemoryStream>> {
+    async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<MemoryStream>> {
         let mut streams = Vec::new();
         for core in 0..CORES {
-            let (chunks, left) = (self.scan_core(place, request, core)?, self.chunks_left.clone());
-            streams.push(MemoryStream { chunks, left });
+            let (chunks, left) = (self.scan_core(policy, request, core)?, self.chunks_left.clone());
+            streams.push(MemoryStream { chunks, chunks_left: left });
         }
         Ok(streams)
     }
 }
 
 impl MemorySource {
-    fn scan_core(&self, place: &Place, request: &ScanRequest, core: u64) -> Result<VecDeque<ScanChunk>> {
+    fn scan_core(
+        &self,
+        policy: &PolicyName,
+        request: &ScanRequest,
+        core: u64,
+    ) -> Result<VecDeque<ScanChunk>> {
         let program = match &request.rows {
             None => None,
             Some(expr) => Some(Program::compile(expr, Division::Integer)?),
         };
         // Group → rows as (time, key, values).
         let mut groups: BTreeMap<ScanGroup, Vec<(i64, Vec<u8>, Vec<Option<Value>>)>> = BTreeMap::new();
-        for (key, rows) in self.series(place, &request.measurement) {
+        for (key, rows) in self.series(policy, &request.measurement) {
             if series_key::hash(key) % CORES != core
-                || !request.series.as_ref().is_none_or(|filter| passes(filter, key))
+                || !request.series.as_ref().is_none_or(|filter| matches_filter(filter, key))
             {
                 continue;
             }
             let tag =
                 |name: &[u8]| series_key::tag_value(key, name).map(|value| Cow::Owned(value.into_owned()));
-            let verdict = program.as_ref().map(|program| program.verdict(&tag));
+            let verdict = program.as_ref().map(|program| program.match_series(&tag));
             let group = ScanGroup {
                 values: request
                     .dimensions
@@ -252,7 +264,7 @@ impl MemorySource {
             };
             for (time, fields) in rows.range(request.time.start..request.time.end.max(request.time.start)) {
                 let pass = match (&program, &verdict) {
-                    (Some(program), Some(Verdict::Rows(series))) => {
+                    (Some(program), Some(SeriesMatch::Rows(series))) => {
                         let columns: Vec<Option<Column>> = program
                             .fields()
                             .iter()
@@ -267,13 +279,13 @@ impl MemorySource {
                         let columns: Vec<Option<&Column>> = columns.iter().map(Option::as_ref).collect();
                         series.select(&[*time], &columns).get(0)
                     }
-                    (_, Some(Verdict::None)) => false,
+                    (_, Some(SeriesMatch::None)) => false,
                     _ => true,
                 };
                 if !pass {
                     continue;
                 }
-                let mut any = false;
+                let mut has_field_value = false;
                 let values: Vec<Option<Value>> = request
                     .columns
                     .iter()
@@ -283,12 +295,12 @@ impl MemorySource {
                         }
                         ScanColumn::Field { name, as_type, .. } => {
                             let value = fields.get(name).and_then(|value| convert(value, *as_type));
-                            any |= value.is_some();
+                            has_field_value |= value.is_some();
                             value
                         }
                     })
                     .collect();
-                if any {
+                if has_field_value {
                     groups.entry(group.clone()).or_default().push((*time, key.clone(), values));
                 }
             }
@@ -303,26 +315,28 @@ impl MemorySource {
                     rows.sort_by(|a, b| (&a.1, a.0).cmp(&(&b.1, b.0)));
                     for series in rows.chunk_by(|a, b| a.1 == b.1) {
                         let times: Vec<i64> = series.iter().map(|row| row.0).collect();
-                        table.fold_rows(&times, &columns_of(request, series));
+                        table.add_rows(&times, &columns_of(request, series));
                     }
                     let (windows, partials) = table.finish(request.descending);
                     chunks.push_back(ScanChunk::Partials { group, windows, partials });
                 }
-                ScanOutput::Rows { ahead, .. } => {
+                ScanOutput::Rows { lookahead: ahead, .. } => {
                     if request.descending {
                         rows.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
                     }
                     if *ahead {
-                        sent_ahead(&mut rows);
+                        sort_for_lookahead(&mut rows);
                     }
                     for rows in rows.chunks(CHUNK_ROWS) {
                         let mut series_keys: Vec<Vec<u8>> = Vec::new();
                         let mut series = Vec::new();
                         for (_, key, _) in rows {
-                            let at = series_keys.iter().position(|held| held == key).unwrap_or_else(|| {
-                                series_keys.push(key.clone());
-                                series_keys.len() - 1
-                            });
+                            let at = series_keys.iter().position(|existing| existing == key).unwrap_or_else(
+                                || {
+                                    series_keys.push(key.clone());
+                                    series_keys.len() - 1
+                                },
+                            );
                             series.push(at as u32);
                         }
                         chunks.push_back(ScanChunk::Rows {
@@ -346,16 +360,16 @@ impl MemorySource {
 }
 
 /// Reorders rows for lookahead, so that each row takes the position of the previous row in its series.
-fn sent_ahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
+fn sort_for_lookahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
     let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     // Rows are ordered by time, then by key. A series' first row has no predecessor and sorts first.
-    let mut placed: Vec<(Option<usize>, usize)> = Vec::new();
+    let mut order: Vec<(Option<usize>, usize)> = Vec::new();
     for (at, (_, key, _)) in rows.iter().enumerate() {
-        placed.push((last.insert(key.clone(), at), at));
+        order.push((last.insert(key.clone(), at), at));
     }
-    placed.sort();
-    let sent: Vec<_> = placed.iter().map(|(_, at)| rows[*at].clone()).collect();
-    *rows = sent;
+    order.sort();
+    let reordered: Vec<_> = order.iter().map(|(_, at)| rows[*at].clone()).collect();
+    *rows = reordered;
 }
 
 fn group_of(chunk: &ScanChunk) -> &ScanGroup {
@@ -395,7 +409,7 @@ fn convert(value: &Value, to: FieldType) -> Option<Value> {
     })
 }
 
-fn passes(filter: &TagFilter, key: &[u8]) -> bool {
+fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
     let value = |name: &[u8]| series_key::tag_value(key, name).unwrap_or_default().into_owned();
     let matches = |name: &[u8], pattern: &str| {
         regex::bytes::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(&value(name)))
@@ -405,8 +419,8 @@ fn passes(filter: &TagFilter, key: &[u8]) -> bool {
         TagFilter::NotEqual { name, value: wanted } => value(name) != *wanted,
         TagFilter::Matches { name, pattern } => matches(name, pattern),
         TagFilter::NotMatches { name, pattern } => !matches(name, pattern),
-        TagFilter::And(all) => all.iter().all(|filter| passes(filter, key)),
-        TagFilter::Or(any) => any.iter().any(|filter| passes(filter, key)),
+        TagFilter::And(all) => all.iter().all(|filter| matches_filter(filter, key)),
+        TagFilter::Or(any) => any.iter().any(|filter| matches_filter(filter, key)),
         TagFilter::Constant(constant) => *constant,
     }
 }

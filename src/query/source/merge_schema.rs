@@ -1,27 +1,30 @@
 //! Merges schema query replies from several cores.
 
-use tidemark_engine::scan::request::{CatalogReply, MeasurementSchema, ScanCost};
+use tidemark_engine::scan::request::{MeasurementSchema, ScanCost, SchemaQueryReply};
 use tidemark_engine::task::sort::union;
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 
 /// Merges the cores' replies for one retention policy and removes duplicates. Returns `None` if there are no
 /// replies.
-pub async fn merge_catalogs(replies: Vec<CatalogReply>, pace: &Pace) -> Option<CatalogReply> {
+pub async fn merge_schema_replies(
+    replies: Vec<SchemaQueryReply>,
+    budget: &YieldBudget,
+) -> Option<SchemaQueryReply> {
     let mut replies = replies.into_iter();
     let mut merged = replies.next()?;
     for reply in replies {
         match (&mut merged, reply) {
-            (CatalogReply::Measurements(into), CatalogReply::Measurements(from)) => {
-                *into = union(std::mem::take(into), from, pace).await;
+            (SchemaQueryReply::Measurements(into), SchemaQueryReply::Measurements(from)) => {
+                *into = union(std::mem::take(into), from, budget).await;
             }
-            (CatalogReply::Series(into), CatalogReply::Series(from)) => {
-                *into = union(std::mem::take(into), from, pace).await;
+            (SchemaQueryReply::Series(into), SchemaQueryReply::Series(from)) => {
+                *into = union(std::mem::take(into), from, budget).await;
             }
-            (CatalogReply::TagValues(into), CatalogReply::TagValues(from)) => {
-                *into = union(std::mem::take(into), from, pace).await;
+            (SchemaQueryReply::TagValues(into), SchemaQueryReply::TagValues(from)) => {
+                *into = union(std::mem::take(into), from, budget).await;
             }
-            (CatalogReply::Schema(into), CatalogReply::Schema(from)) => merge_schemas(into, from),
-            (CatalogReply::Cost(into), CatalogReply::Cost(from)) => add_costs(into, &from),
+            (SchemaQueryReply::Schema(into), SchemaQueryReply::Schema(from)) => merge_schemas(into, from),
+            (SchemaQueryReply::Cost(into), SchemaQueryReply::Cost(from)) => add_costs(into, &from),
             _ => debug_assert!(false, "cores returned different kinds of schema reply"),
         }
     }
@@ -32,10 +35,10 @@ pub async fn merge_catalogs(replies: Vec<CatalogReply>, pace: &Pace) -> Option<C
 /// merge takes a single pass because there can be 100,000 measurements.
 pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
     from.sort_by(|a, b| a.measurement.cmp(&b.measurement));
-    let mut held = std::mem::take(into).into_iter().peekable();
-    into.reserve(held.len().max(from.len()));
+    let mut existing = std::mem::take(into).into_iter().peekable();
+    into.reserve(existing.len().max(from.len()));
     for schema in from {
-        while let Some(before) = held.next_if(|held| held.measurement <= schema.measurement) {
+        while let Some(before) = existing.next_if(|existing| existing.measurement <= schema.measurement) {
             into.push(before);
         }
         match into.last_mut().filter(|last| last.measurement == schema.measurement) {
@@ -50,7 +53,7 @@ pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<Measuremen
             None => into.push(schema),
         }
     }
-    into.extend(held);
+    into.extend(existing);
 }
 
 fn add_costs(into: &mut ScanCost, from: &ScanCost) {
@@ -69,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schemas_are_joined_by_measurement_whoever_knows_what_of_it() {
+    fn schemas_are_merged_by_measurement() {
         let schema = |measurement: &str, field: &str, tag: &str| MeasurementSchema {
             measurement: measurement.into(),
             fields: vec![(field.into(), FieldType::Float)],
@@ -79,11 +82,11 @@ mod tests {
         merge_schemas(&mut all, vec![schema("e", "v", "h"), schema("a", "v", "h"), schema("b", "u", "h")]);
         merge_schemas(&mut all, vec![schema("d", "v", "g"), schema("d", "w", "h")]);
         let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
-        let shown = all.iter().map(|schema| {
+        let formatted = all.iter().map(|schema| {
             let fields: Vec<String> = schema.fields.iter().map(|field| text(&field.0)).collect();
             let tags: Vec<String> = schema.tag_keys.iter().map(text).collect();
             format!("{}:{}/{}", text(&schema.measurement), fields.concat(), tags.concat())
         });
-        assert_eq!(shown.collect::<Vec<_>>(), ["a:v/h", "b:uv/h", "d:vw/gh", "e:v/h"]);
+        assert_eq!(formatted.collect::<Vec<_>>(), ["a:v/h", "b:uv/h", "d:vw/gh", "e:v/h"]);
     }
 }

@@ -6,7 +6,7 @@
 
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::TimeRange;
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
+use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 
 use super::error::Result;
 
@@ -16,7 +16,7 @@ pub mod merge_schema;
 
 /// The names of a database and one of its retention policies, both known to exist.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct PolicyName {
     pub database: String,
     pub retention_policy: String,
 }
@@ -27,34 +27,35 @@ pub trait DataSource {
 
     /// Allows [`query_schema`](Self::query_schema) to return cached results that may be stale. The caller
     /// must call [`validate_cached_schema`](Self::validate_cached_schema) before it acts on them.
-    fn trust(&self) {}
+    fn allow_cached_schema(&self) {}
 
     /// Returns whether all results since [`allow_cached_schema`](Self::allow_cached_schema) were current.
     /// Later results are always current.
-    async fn is_confirmed(&self) -> bool {
+    async fn validate_cached_schema(&self) -> bool {
         true
     }
 
     /// Resolves a retention policy. An empty name means the database's default. Fails with "database not
     /// found: x", "default retention policy not set for: x" or "retention policy not found: x".
-    fn place(&self, database: &str, retention_policy: &str) -> Result<Place>;
+    fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName>;
 
     /// Returns all retention policies of a database.
-    fn places(&self, database: &str) -> Result<Vec<Place>>;
+    fn policies(&self, database: &str) -> Result<Vec<PolicyName>>;
 
     /// Returns the time ranges of the shard groups that overlap `time`, in ascending order.
-    fn group_ranges(&self, place: &Place, time: TimeRange) -> Vec<TimeRange>;
+    fn group_ranges(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
 
     /// Returns the number of shards that overlap `time`, for EXPLAIN.
-    fn shard_count(&self, place: &Place, time: TimeRange) -> u64;
+    fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64;
 
     /// Runs a schema query and returns one reply per core. The source sets `request.shards` to the policy's
     /// shards that overlap `request.time`.
-    async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>>;
+    async fn query_schema(&self, policy: &PolicyName, request: &SchemaQuery)
+    -> Result<Vec<SchemaQueryReply>>;
 
     /// Starts a scan and returns one stream per core that owns shards in `request.time`. The source sets
     /// `request.shards`. Dropping a stream cancels its scan.
-    async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<Self::Stream>>;
+    async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<Self::Stream>>;
 }
 
 /// The chunks of a scan on one core, in the order documented on [`ScanChunk`].

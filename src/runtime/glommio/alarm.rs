@@ -11,7 +11,7 @@ use glommio::timer::Timer;
 
 /// Ratio between the delays of consecutive timers. They are spread out because one pause of the machine can
 /// use up several timers.
-const NEXT: u32 = 10;
+const BACKOFF_FACTOR: u32 = 10;
 
 /// A set of timers that stay armed until they fire or are reset.
 pub struct Alarm(RefCell<Vec<Timer>>);
@@ -29,7 +29,7 @@ impl Alarm {
             timer.reset(after);
             // Polling registers the timer. If it has already expired, the executor does not sleep anyway.
             let _ = Pin::new(timer).poll(&mut Context::from_waker(Waker::noop()));
-            after = after.saturating_mul(NEXT);
+            after = after.saturating_mul(BACKOFF_FACTOR);
         }
     }
 }
@@ -41,23 +41,23 @@ mod tests {
     use super::*;
 
     /// Returns the number of scheduler runs while the executor's only task sleeps.
-    async fn looks_while_asleep() -> u64 {
-        let looks = || glommio::executor().executor_stats().scheduler_runs();
-        let before = looks();
+    async fn scheduler_runs_while_asleep() -> u64 {
+        let runs = || glommio::executor().executor_stats().scheduler_runs();
+        let before = runs();
         glommio::timer::sleep(Duration::from_millis(300)).await;
-        looks() - before
+        runs() - before
     }
 
     #[test]
-    fn an_executor_looks_for_tasks_when_an_alarm_rings_though_it_wakes_none() {
+    fn alarm_wakes_the_executor_without_waking_a_task() {
         LocalExecutor::default().run(async {
             // Take the minimum of several runs, because unrelated wakeups are counted too.
             let (mut woken, mut undisturbed) = (u64::MAX, u64::MAX);
             for _ in 0..3 {
-                undisturbed = undisturbed.min(looks_while_asleep().await);
+                undisturbed = undisturbed.min(scheduler_runs_while_asleep().await);
                 let alarm = Alarm::new(3);
                 alarm.set(Duration::from_millis(2));
-                woken = woken.min(looks_while_asleep().await);
+                woken = woken.min(scheduler_runs_while_asleep().await);
             }
             assert!(woken > undisturbed, "{woken} scheduler runs with an alarm, {undisturbed} without");
         });

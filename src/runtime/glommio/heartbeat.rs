@@ -8,46 +8,46 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::alarm::Alarm;
-use crate::BEAT;
+use crate::HOUSEKEEPING_INTERVAL;
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
 /// to 3 ms if a hypervisor evicts the guest's pages within seconds.
-pub const AFTER_WORK: Duration = Duration::from_millis(100);
-const AFTER_WORK_MAX: u32 = 10;
+pub const FAST_INTERVAL: Duration = Duration::from_millis(100);
+const FAST_BEATS: u32 = 10;
 /// After this many heartbeats without work, the interval grows from [`HOUSEKEEPING_INTERVAL`] to
 /// `IDLE_INTERVAL`.
-const AWAKE_MAX: u32 = 20;
-const ASLEEP: Duration = Duration::from_secs(2);
+const BEATS_UNTIL_IDLE: u32 = 20;
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The heartbeat state of one core.
-pub struct Beats {
+pub struct Heartbeat {
     started: Instant,
     /// Heartbeats since the last work.
-    idle: Cell<u32>,
+    idle_beats: Cell<u32>,
     /// Tasks waiting for a tick. They are woken early when an idle core gets work.
     waiting: RefCell<Vec<Waker>>,
     wakes: Cell<u64>,
 }
 
-impl Beats {
+impl Heartbeat {
     pub fn new() -> Rc<Self> {
         let (idle, waiting, wakes) = Default::default();
-        Rc::new(Self { started: Instant::now(), idle, waiting, wakes })
+        Rc::new(Self { started: Instant::now(), idle_beats: idle, waiting, wakes })
     }
 
     /// Records that the core has work again after a pause.
-    pub fn work(&self) {
+    pub fn record_work(&self) {
         self.set_idle(0);
     }
 
     /// Records traffic with other nodes, which expect a message every [`HOUSEKEEPING_INTERVAL`].
-    pub fn talk(&self) {
-        self.set_idle(self.idle.get().min(AFTER_WORK_MAX));
+    pub fn record_peer_traffic(&self) {
+        self.set_idle(self.idle_beats.get().min(FAST_BEATS));
     }
 
     fn set_idle(&self, beats: u32) {
-        if self.idle.replace(beats) < AWAKE_MAX {
+        if self.idle_beats.replace(beats) < BEATS_UNTIL_IDLE {
             return;
         }
         self.wakes.set(self.wakes.get() + 1);
@@ -57,27 +57,27 @@ impl Beats {
     }
 
     /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
-    pub async fn beat(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
+    pub async fn run(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
         loop {
-            let every = if self.idle.get() < AFTER_WORK_MAX { AFTER_WORK } else { self.every() };
-            alarm.set(every * 2);
-            self.moment(every).await;
-            self.idle.set(if is_working() { 0 } else { self.idle.get().saturating_add(1) });
+            let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
+            alarm.set(interval * 2);
+            self.wait_aligned(interval).await;
+            self.idle_beats.set(if is_working() { 0 } else { self.idle_beats.get().saturating_add(1) });
         }
     }
 
     /// Waits for the next housekeeping tick.
-    pub async fn next(self: Rc<Self>) {
-        self.moment(self.every()).await;
+    pub async fn next_tick(self: Rc<Self>) {
+        self.wait_aligned(self.interval()).await;
     }
 
-    fn every(&self) -> Duration {
-        if self.idle.get() < AWAKE_MAX { BEAT } else { ASLEEP }
+    fn interval(&self) -> Duration {
+        if self.idle_beats.get() < BEATS_UNTIL_IDLE { HOUSEKEEPING_INTERVAL } else { IDLE_INTERVAL }
     }
 
     /// Waits until the core's uptime is a multiple of `interval`, or until an idle core gets work.
-    async fn moment(&self, every: Duration) {
-        let pause = until_multiple(self.started.elapsed(), every);
+    async fn wait_aligned(&self, interval: Duration) {
+        let pause = until_multiple(self.started.elapsed(), interval);
         futures_lite::future::or(self.first_work(), glommio::timer::sleep(pause)).await;
     }
 
@@ -96,8 +96,8 @@ impl Beats {
     }
 }
 
-fn until_multiple(lived: Duration, every: Duration) -> Duration {
-    every - Duration::from_nanos((lived.as_nanos() % every.as_nanos()) as u64)
+fn until_multiple(uptime: Duration, interval: Duration) -> Duration {
+    interval - Duration::from_nanos((uptime.as_nanos() % interval.as_nanos()) as u64)
 }
 
 #[cfg(test)]
@@ -107,52 +107,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_beat_waits_for_the_same_moment_however_late_it_began() {
-        for lived in [0, 1, 499_999_999, 999_999_999].map(Duration::from_nanos) {
-            assert_eq!(until_multiple(lived, BEAT), BEAT - lived);
+    fn ticks_are_aligned_regardless_of_when_the_wait_starts() {
+        for uptime in [0, 1, 499_999_999, 999_999_999].map(Duration::from_nanos) {
+            assert_eq!(until_multiple(uptime, HOUSEKEEPING_INTERVAL), HOUSEKEEPING_INTERVAL - uptime);
         }
-        assert_eq!(until_multiple(ASLEEP * 7 + BEAT, ASLEEP), ASLEEP - BEAT);
+        assert_eq!(
+            until_multiple(IDLE_INTERVAL * 7 + HOUSEKEEPING_INTERVAL, IDLE_INTERVAL),
+            IDLE_INTERVAL - HOUSEKEEPING_INTERVAL
+        );
     }
 
     #[test]
-    fn a_core_without_work_beats_ever_less_often_and_its_first_work_wakes_who_waits() {
+    fn idle_core_ticks_slowly_and_new_work_wakes_waiters() {
         LocalExecutor::default().run(async {
-            let beats = Beats::new();
-            assert_eq!(beats.every(), BEAT);
-            beats.idle.set(AWAKE_MAX);
-            assert_eq!(beats.every(), ASLEEP);
-            let begun = Instant::now();
-            let waits = [(); 3].map(|()| glommio::spawn_local(Rc::clone(&beats).next()).detach());
+            let heartbeat = Heartbeat::new();
+            assert_eq!(heartbeat.interval(), HOUSEKEEPING_INTERVAL);
+            heartbeat.idle_beats.set(BEATS_UNTIL_IDLE);
+            assert_eq!(heartbeat.interval(), IDLE_INTERVAL);
+            let start = Instant::now();
+            let waits = [(); 3].map(|()| glommio::spawn_local(Rc::clone(&heartbeat).next_tick()).detach());
             futures_lite::future::yield_now().await;
-            beats.work();
+            heartbeat.record_work();
             for wait in waits {
                 wait.await;
             }
             // Without the wakeup, they would wait for almost the whole interval.
-            assert!(begun.elapsed() < ASLEEP * 3 / 4, "the waiters were not woken");
-            assert!(beats.waiting.borrow().is_empty());
-            assert_eq!((beats.every(), beats.idle.get()), (BEAT, 0));
+            assert!(start.elapsed() < IDLE_INTERVAL * 3 / 4, "the waiters were not woken");
+            assert!(heartbeat.waiting.borrow().is_empty());
+            assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, 0));
         });
     }
 
     #[test]
-    fn talk_between_nodes_keeps_the_beat_and_does_not_quicken_the_heart() {
-        let beats = Beats::new();
-        for (before, after) in [(AWAKE_MAX, AFTER_WORK_MAX), (1, 1)] {
-            beats.idle.set(before);
-            beats.talk();
-            assert_eq!((beats.every(), beats.idle.get()), (BEAT, after));
+    fn peer_traffic_keeps_the_normal_tick_interval() {
+        let heartbeat = Heartbeat::new();
+        for (before, after) in [(BEATS_UNTIL_IDLE, FAST_BEATS), (1, 1)] {
+            heartbeat.idle_beats.set(before);
+            heartbeat.record_peer_traffic();
+            assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, after));
         }
     }
 
     #[test]
-    fn whoever_waits_again_and_again_is_kept_once() {
+    fn repeated_waits_register_one_waker() {
         LocalExecutor::default().run(async {
-            let beats = Beats::new();
+            let heartbeat = Heartbeat::new();
             for _ in 0..3 {
-                beats.moment(Duration::from_millis(2)).await;
+                heartbeat.wait_aligned(Duration::from_millis(2)).await;
             }
-            assert_eq!(beats.waiting.borrow().len(), 1);
+            assert_eq!(heartbeat.waiting.borrow().len(), 1);
         });
     }
 }

@@ -31,15 +31,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 use tidemark_engine::disk::uring::finish_blocking_calls;
-use tidemark_engine::task::yield_budget::ask_whether_a_turn_is_over;
+use tidemark_engine::task::yield_budget::set_preemption_check;
 
 use self::alarm::Alarm;
-use self::heartbeat::{AFTER_WORK, Beats};
+use self::heartbeat::{FAST_INTERVAL, Heartbeat};
 use self::short_query::ShortQuery;
-use self::spin::Awake;
-use self::ticker::{Ticker, ticked};
-use super::host::{MEMLOCK_BYTES_PER_CORE, step_behind_cores};
-use super::{Door, LocalFuture, Priority, Runtime};
+use self::spin::Spinner;
+use self::ticker::{Ticker, with_ticker};
+use super::host::{MEMLOCK_BYTES_PER_CORE, deprioritize_thread};
+use super::{LocalFuture, Priority, Runtime, RuntimeBackend};
 
 /// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
 /// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
@@ -56,24 +56,24 @@ const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER
 
 /// Number of backup timers for the heartbeat. A core can only sleep forever if the machine is paused until
 /// the last one is due (2 to 400 seconds) and is paused again at that moment.
-const BEATS_MISSED_MAX: usize = 3;
+const HEARTBEAT_BACKUP_TIMERS: usize = 3;
 
 /// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
 ///
 /// A write needs about eight such polls, so these values determine write latency while queries run. Shorter
 /// slices slow queries down: by 2% at 250 µs, 4% at 100 µs, and 6% at 50 µs.
-const ANSWER_LOOKS: Duration = Duration::from_micros(150);
-const QUERY_LOOKS: Duration = Duration::from_micros(100);
+const INTERACTIVE_SLICE: Duration = Duration::from_micros(150);
+const QUERY_SLICE: Duration = Duration::from_micros(100);
 
 /// Time slice for all other work. With 5 ms (and 100 ms for background work), waiting for messages between
 /// busy cores dominated write and query latency.
-const TURN: Duration = Duration::from_micros(500);
+const DEFAULT_SLICE: Duration = Duration::from_micros(500);
 
 /// Length of a core's first time slice, which only sets the timers and then ends.
 ///
 /// With 500 µs on a busy machine, the slice expired before it started in one of a thousand startups. The core
 /// then slept forever, because no timer was set yet.
-const FIRST_TURN: Duration = Duration::from_secs(3600);
+const FIRST_SLICE: Duration = Duration::from_secs(3600);
 
 /// Returns a queue's CPU shares, which apply when all queues are busy, and its maximum time slice.
 ///
@@ -85,11 +85,11 @@ const FIRST_TURN: Duration = Duration::from_secs(3600);
 /// seventh of the time, the same as background work. With 400 shares it got two fifths, which delayed writes.
 fn shares(priority: Priority) -> (Shares, Latency) {
     match priority {
-        Priority::Control => (Shares::Static(1000), Latency::Matters(TURN)),
-        Priority::Ingest => (Shares::Static(600), Latency::Matters(TURN)),
-        Priority::Answer => (Shares::Static(500), Latency::Matters(ANSWER_LOOKS)),
-        Priority::Query => (Shares::Static(100), Latency::Matters(QUERY_LOOKS)),
-        Priority::Background => (Shares::Static(100), Latency::Matters(TURN)),
+        Priority::Control => (Shares::Static(1000), Latency::Matters(DEFAULT_SLICE)),
+        Priority::Ingest => (Shares::Static(600), Latency::Matters(DEFAULT_SLICE)),
+        Priority::Interactive => (Shares::Static(500), Latency::Matters(INTERACTIVE_SLICE)),
+        Priority::Query => (Shares::Static(100), Latency::Matters(QUERY_SLICE)),
+        Priority::Background => (Shares::Static(100), Latency::Matters(DEFAULT_SLICE)),
     }
 }
 
@@ -101,10 +101,10 @@ struct Core {
     random: Cell<u64>,
     /// The ticker for queries, followed by the ticker for other work.
     tickers: [Rc<Ticker>; 2],
-    awake: Rc<Awake>,
-    beats: Rc<Beats>,
+    spinner: Rc<Spinner>,
+    heartbeat: Rc<Heartbeat>,
     /// Set when the running query marks itself as long.
-    is_long_said: Rc<Cell<bool>>,
+    is_marked_long: Rc<Cell<bool>>,
 }
 
 thread_local! {
@@ -127,23 +127,23 @@ impl Core {
             executor.create_task_queue(shares, latency, priority.name())
         });
         let queue = queues[Priority::Control as usize];
-        let beats = Beats::new();
-        let others = Ticker::of_others(queue, &beats);
-        let awake = Awake::new(queues[Priority::Answer as usize], Rc::clone(&others));
-        let tickers = [Ticker::of_queries(queue, &others), others];
-        let (random, is_long_said) = (Cell::new(seed), Rc::default());
-        Self { awake, beats, queues, random, tickers, is_long_said }
+        let heartbeat = Heartbeat::new();
+        let others = Ticker::for_other_work(queue, &heartbeat);
+        let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&others));
+        let tickers = [Ticker::for_queries(queue, &others), others];
+        let (random, is_marked_long) = (Cell::new(seed), Rc::default());
+        Self { spinner, heartbeat, queues, random, tickers, is_marked_long }
     }
 
     fn short_query(&self, task: LocalFuture<()>, ticker: &Rc<Ticker>) -> ShortQuery {
-        let (ticker, is_long_said) = (Rc::clone(ticker), Rc::clone(&self.is_long_said));
-        ShortQuery::new(task, ticker, self.queue(Priority::Query), is_long_said)
+        let (ticker, is_marked_long) = (Rc::clone(ticker), Rc::clone(&self.is_marked_long));
+        ShortQuery::new(task, ticker, self.queue(Priority::Query), is_marked_long)
     }
 
     /// Spawns a query in the interactive queue.
     fn spawn_query(&self, task: LocalFuture<()>, ticker: Rc<Ticker>) {
         let query = self.short_query(task, &ticker);
-        spawn_into(self.queue(Priority::Answer), query.guarded(ticker));
+        spawn_into(self.queue(Priority::Interactive), query.into_task(ticker));
     }
 
     fn queue(&self, priority: Priority) -> TaskQueueHandle {
@@ -151,17 +151,17 @@ impl Core {
     }
 
     fn ticker(&self, priority: Priority) -> Rc<Ticker> {
-        let is_query = matches!(priority, Priority::Query | Priority::Answer);
+        let is_query = matches!(priority, Priority::Query | Priority::Interactive);
         Rc::clone(&self.tickers[usize::from(!is_query)])
     }
 
     /// Returns whether the core has run any work recently.
     fn is_working(&self) -> bool {
-        self.tickers.iter().any(|ticker| ticker.is_quick.get())
+        self.tickers.iter().any(|ticker| ticker.is_active.get())
     }
 }
 
-impl Door for Core {
+impl RuntimeBackend for Core {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>) {
         if priority == Priority::Control {
             return spawn_into(self.queue(priority), task);
@@ -170,49 +170,49 @@ impl Door for Core {
         if priority == Priority::Query {
             return self.spawn_query(task, ticker);
         }
-        let mut task = ticked(task, ticker);
-        if priority != Priority::Answer {
+        let mut task = with_ticker(task, ticker);
+        if priority != Priority::Interactive {
             return spawn_into(self.queue(priority), task);
         }
-        let awake = Rc::clone(&self.awake);
-        let answering = poll_fn(move |cx| {
+        let spinner = Rc::clone(&self.spinner);
+        let interactive = poll_fn(move |cx| {
             let polled = pin!(&mut task).poll(cx);
-            awake.stay();
+            spinner.keep_awake();
             polled
         });
-        spawn_into(self.queue(priority), answering);
+        spawn_into(self.queue(priority), interactive);
     }
 
-    fn spawn_between_nodes(&self, priority: Priority, mut task: LocalFuture<()>) {
-        let (ticker, beats) = (self.ticker(priority), Rc::clone(&self.beats));
-        let moving = poll_fn(move |cx| {
-            beats.talk();
+    fn spawn_transport(&self, priority: Priority, mut task: LocalFuture<()>) {
+        let (ticker, heartbeat) = (self.ticker(priority), Rc::clone(&self.heartbeat));
+        let transport = poll_fn(move |cx| {
+            heartbeat.record_peer_traffic();
             let polled = task.as_mut().poll(cx);
-            ticker.guard();
+            ticker.after_poll();
             polled
         });
-        spawn_into(self.queue(priority), moving);
+        spawn_into(self.queue(priority), transport);
     }
 
-    fn rest(&self) {
-        self.tickers[0].rest();
+    fn mark_idle(&self) {
+        self.tickers[0].mark_idle();
     }
 
     fn is_long_query(&self) -> bool {
         glommio::executor().current_task_queue() == self.queue(Priority::Query)
     }
 
-    fn count_as_long(&self) {
-        self.is_long_said.set(true);
+    fn mark_long_query(&self) {
+        self.is_marked_long.set(true);
     }
 
     fn spawn_long_query(&self, task: LocalFuture<()>) {
-        spawn_into(self.queue(Priority::Query), ticked(task, Rc::clone(&self.tickers[0])));
+        spawn_into(self.queue(Priority::Query), with_ticker(task, Rc::clone(&self.tickers[0])));
     }
 
-    fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
-        let (answers, ticker) = (self.queue(Priority::Answer), Rc::clone(&self.tickers[0]));
-        if !self.is_calm() || glommio::executor().current_task_queue() != answers {
+    fn begin_query(&self, task: LocalFuture<()>, should_detach: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
+        let (interactive, ticker) = (self.queue(Priority::Interactive), Rc::clone(&self.tickers[0]));
+        if !self.is_lightly_loaded() || glommio::executor().current_task_queue() != interactive {
             // The core is busy, or the connection has not moved to the interactive queue yet.
             self.spawn_query(task, ticker);
             return Box::pin(std::future::ready(()));
@@ -223,30 +223,30 @@ impl Door for Core {
             if running.poll(cx).is_ready() {
                 return Poll::Ready(());
             }
-            if !is_enough() {
+            if !should_detach() {
                 return Poll::Pending;
             }
             if let Some(query) = query.take() {
-                spawn_into(answers, query.guarded(Rc::clone(&ticker)));
+                spawn_into(interactive, query.into_task(Rc::clone(&ticker)));
             }
             Poll::Ready(())
         }))
     }
 
-    fn is_calm(&self) -> bool {
-        !self.tickers[1].is_quick.get() && !self.is_long_query()
+    fn is_lightly_loaded(&self) -> bool {
+        !self.tickers[1].is_active.get() && !self.is_long_query()
     }
 
     fn stay_awake(&self) {
-        self.awake.stay();
+        self.spinner.keep_awake();
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
         Box::pin(glommio::timer::sleep(time))
     }
 
-    fn beat(&self) -> LocalFuture<()> {
-        Box::pin(Rc::clone(&self.beats).next())
+    fn housekeeping_tick(&self) -> LocalFuture<()> {
+        Box::pin(Rc::clone(&self.heartbeat).next_tick())
     }
 
     fn wall_ns(&self) -> i64 {
@@ -283,7 +283,7 @@ fn helper() -> &'static flume::Sender<Work> {
         std::thread::Builder::new()
             .name("helper".to_owned())
             .spawn(move || {
-                step_behind_cores();
+                deprioritize_thread();
                 for work in receiver {
                     work();
                 }
@@ -300,7 +300,7 @@ pub fn start_core<F, T>(
     cpu: Option<usize>,
     memlock_bytes: usize,
     seed: u64,
-    life: impl FnOnce(Runtime) -> F + Send + 'static,
+    main: impl FnOnce(Runtime) -> F + Send + 'static,
 ) -> std::io::Result<CoreThread<T>>
 where
     F: Future<Output = T> + 'static,
@@ -309,53 +309,53 @@ where
     let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
     let io_memory =
         (memlock_bytes.saturating_sub(RINGS_BYTES) / 3).clamp(IO_MEMORY_BYTES_MIN, IO_MEMORY_BYTES);
-    let (begin, begun) = flume::bounded(1);
+    let (started_sender, started) = flume::bounded(1);
     let handle = LocalExecutorBuilder::new(placement)
         .name(&format!("core-{core}"))
         .spin_before_park(SPIN_BEFORE_PARK)
         .io_memory(io_memory)
         // Applies to the default queue, in which the core starts.
-        .preempt_timer(FIRST_TURN)
+        .preempt_timer(FIRST_SLICE)
         .spawn(move || async move {
-            let _ = begin.send(());
-            ask_whether_a_turn_is_over(|| glommio::executor().need_preempt());
+            let _ = started_sender.send(());
+            set_preemption_check(|| glommio::executor().need_preempt());
             let core = Rc::new(Core::new(seed));
             let working = Rc::clone(&core);
-            let alarm = Alarm::new(BEATS_MISSED_MAX);
+            let alarm = Alarm::new(HEARTBEAT_BACKUP_TIMERS);
             // Set the alarm before anything waits, because the heartbeat task itself may miss its first
             // wakeup.
-            alarm.set(AFTER_WORK);
-            let heart = Rc::clone(&core.beats).beat(alarm, move || working.is_working());
+            alarm.set(FAST_INTERVAL);
+            let heartbeat_task = Rc::clone(&core.heartbeat).run(alarm, move || working.is_working());
             let control = core.queue(Priority::Control);
-            spawn_into(control, heart);
-            let living = async move {
+            spawn_into(control, heartbeat_task);
+            let main_task = async move {
                 // Wait for another thread, which ends the long first slice. The next slice uses this queue's
                 // length.
                 glommio::executor().spawn_blocking(|| ()).await;
-                let outcome = life(Runtime::new(core)).await;
+                let outcome = main(Runtime::new(core)).await;
                 finish_blocking_calls().await;
                 outcome
             };
-            let living = glommio::spawn_local_into(living, control);
-            let outcome = living.expect("a core's queues live as long as the core").await;
+            let main_task = glommio::spawn_local_into(main_task, control);
+            let outcome = main_task.expect("a core's queues live as long as the core").await;
             HAS_ENDED.set(true);
             outcome
         })
         .map_err(|error| std::io::Error::other(error.to_string()))?;
-    Ok(CoreThread { handle, begun })
+    Ok(CoreThread { handle, started })
 }
 
 /// A core's thread.
 pub struct CoreThread<T: Send + 'static> {
     handle: glommio::ExecutorJoinHandle<T>,
-    begun: flume::Receiver<()>,
+    started: flume::Receiver<()>,
 }
 
 impl<T: Send + 'static> CoreThread<T> {
     /// Waits until the core is running. Returns its error if it failed to start, which would otherwise go
     /// unnoticed.
-    pub fn begun(self) -> std::io::Result<Self> {
-        match self.begun.recv() {
+    pub fn wait_until_started(self) -> std::io::Result<Self> {
+        match self.started.recv() {
             Ok(()) => Ok(self),
             Err(_) => match self.join() {
                 Ok(_) => Err(std::io::Error::other("the thread exited immediately")),
@@ -374,16 +374,16 @@ impl<T: Send + 'static> CoreThread<T> {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use super::short_query::SHORT_QUERY;
+    use super::short_query::SHORT_QUERY_MAX;
     use super::*;
-    use crate::AWAKE_MAX;
+    use crate::SPIN_WAIT_MAX;
 
     /// Spins for `time`, yielding every 100 µs.
     async fn work(time: Duration) {
-        let begun = Instant::now();
-        while begun.elapsed() < time {
-            let piece = Instant::now();
-            while piece.elapsed() < Duration::from_micros(100) {
+        let start = Instant::now();
+        while start.elapsed() < time {
+            let step_start = Instant::now();
+            while step_start.elapsed() < Duration::from_micros(100) {
                 std::hint::spin_loop();
             }
             futures_lite::future::yield_now().await;
@@ -393,14 +393,14 @@ mod tests {
     /// Spins for less than the long query threshold. Returns whether the thread was descheduled meanwhile,
     /// because that time also counts toward the threshold.
     async fn work_briefly() -> bool {
-        let begun = Instant::now();
-        work(SHORT_QUERY / 4).await;
-        begun.elapsed() > SHORT_QUERY / 2
+        let start = Instant::now();
+        work(SHORT_QUERY_MAX / 4).await;
+        start.elapsed() > SHORT_QUERY_MAX / 2
     }
 
     #[test]
     #[ignore = "starves concurrent tests of CPU time"]
-    fn a_core_begins_also_when_its_processor_is_busy_with_other_threads() {
+    fn core_starts_on_a_cpu_that_is_busy_with_other_threads() {
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for _ in 0..16 {
@@ -410,14 +410,14 @@ mod tests {
                     }
                 });
             }
-            let (begun, all_begun) = flume::unbounded();
+            let (started, all_started) = flume::unbounded();
             let failed = (0..500).find(|_| {
                 for core in 0..20 {
-                    let begun = begun.clone();
-                    let life = move |_| async move { begun.send(core) };
-                    start_core(core, Some(0), IO_MEMORY_BYTES_MIN, 1, life).expect("started");
+                    let started = started.clone();
+                    let main = move |_| async move { started.send(core) };
+                    start_core(core, Some(0), IO_MEMORY_BYTES_MIN, 1, main).expect("started");
                 }
-                (0..20).any(|_| all_begun.recv_timeout(Duration::from_secs(20)).is_err())
+                (0..20).any(|_| all_started.recv_timeout(Duration::from_secs(20)).is_err())
             });
             is_over.store(true, Ordering::Relaxed);
             assert_eq!(failed, None, "a core failed to start");
@@ -425,21 +425,21 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_works_for_long_goes_on_in_another_queue_and_hears_of_other_cores() {
-        let (ask, asked) = flume::bounded::<u32>(1);
-        let (answer, answered) = flume::bounded::<u32>(1);
+    fn demoted_long_query_still_receives_messages() {
+        let (request_sender, requests) = flume::bounded::<u32>(1);
+        let (response_sender, responses) = flume::bounded::<u32>(1);
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             loop {
-                let (ask, answered) = (ask.clone(), answered.clone());
+                let (request_sender, responses) = (request_sender.clone(), responses.clone());
                 let found = runtime.run(Priority::Query, async move {
                     let queue = || glommio::executor().current_task_queue();
                     let first = queue();
                     let is_disturbed = work_briefly().await;
                     let still = queue();
-                    work(SHORT_QUERY * 2).await;
-                    ask.send_async(20).await.expect("the other thread is running");
-                    let heard = answered.recv_async().await.expect("the other thread responds");
-                    (is_disturbed, (first == still, first == queue(), heard))
+                    work(SHORT_QUERY_MAX * 2).await;
+                    request_sender.send_async(20).await.expect("the other thread is running");
+                    let response = responses.recv_async().await.expect("the other thread responds");
+                    (is_disturbed, (first == still, first == queue(), response))
                 });
                 let (is_disturbed, found) = found.await.expect("it ran");
                 if !is_disturbed {
@@ -447,7 +447,9 @@ mod tests {
                 }
             }
         });
-        let other = std::thread::spawn(move || asked.iter().try_for_each(|number| answer.send(number + 1)));
+        let other = std::thread::spawn(move || {
+            requests.iter().try_for_each(|number| response_sender.send(number + 1))
+        });
         let found = core.expect("started").join().expect("ended");
         assert_eq!(found, (true, false, 21));
         assert!(other.join().expect("no panic").is_ok());
@@ -477,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_ends_after_its_blocking_calls() {
+    fn core_waits_for_its_blocking_calls_before_exiting() {
         let (done, is_done) = flume::bounded(1);
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |_| async move {
             let slow_call = glommio::executor().spawn_blocking(move || {
@@ -491,20 +493,20 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_says_it_is_long_goes_on_in_another_queue_at_once() {
+    fn query_marked_as_long_is_demoted_immediately() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let core = runtime.clone();
             let found = runtime.run(Priority::Query, async move {
                 let before = core.is_long_query();
-                core.count_as_long().await;
-                let said = core.is_long_query();
+                core.mark_long_query().await;
+                let after = core.is_long_query();
                 let other = core.clone();
                 // The mark must not carry over to the next query.
                 let next = core.run(Priority::Query, async move {
                     futures_lite::future::yield_now().await;
                     other.is_long_query()
                 });
-                (before, said, next.await)
+                (before, after, next.await)
             });
             found.await
         });
@@ -513,12 +515,12 @@ mod tests {
     }
 
     #[test]
-    fn a_query_begins_in_its_connection_and_goes_on_by_itself_when_there_is_enough_of_its_answer() {
+    fn query_starts_inline_and_detaches_on_request() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let core = runtime.clone();
-            let (answer, found) = flume::unbounded();
-            let connection = Rc::new(Cell::new(Priority::Answer));
-            runtime.spawn_moving(connection, async move {
+            let (result_sender, found) = flume::unbounded();
+            let connection = Rc::new(Cell::new(Priority::Interactive));
+            runtime.spawn_with_dynamic_priority(connection, async move {
                 let queue = || glommio::executor().current_task_queue();
                 let own = queue();
                 let done = Rc::new(Cell::new(false));
@@ -526,22 +528,22 @@ mod tests {
                 core.begin_query(async move { is_done.set(true) }, || false).await;
                 assert!(done.get(), "a short query must complete inline");
                 loop {
-                    let (pieces, received) = flume::unbounded();
+                    let (chunks, received) = flume::unbounded();
                     let first = received.clone();
                     let query = async move {
                         let is_disturbed = work_briefly().await;
-                        let _ = pieces.send((queue() == own, is_disturbed));
-                        work(SHORT_QUERY * 2).await;
-                        let _ = pieces.send((queue() == own, is_disturbed));
+                        let _ = chunks.send((queue() == own, is_disturbed));
+                        work(SHORT_QUERY_MAX * 2).await;
+                        let _ = chunks.send((queue() == own, is_disturbed));
                     };
                     core.begin_query(query, move || !first.is_empty()).await;
-                    let pieces = [
+                    let chunks = [
                         received.try_recv().ok(),
                         received.try_recv().ok(),
                         received.recv_async().await.ok(),
                     ];
-                    if !pieces.iter().flatten().any(|(_, is_disturbed)| *is_disturbed) {
-                        let _ = answer.send(pieces.map(|piece| piece.map(|(is_own, _)| is_own)));
+                    if !chunks.iter().flatten().any(|(_, is_disturbed)| *is_disturbed) {
+                        let _ = result_sender.send(chunks.map(|chunk| chunk.map(|(is_own, _)| is_own)));
                         return;
                     }
                 }
@@ -553,51 +555,51 @@ mod tests {
     }
 
     #[test]
-    fn what_another_core_sends_is_received_also_when_it_takes_longer_than_the_core_stays_awake() {
-        let (ask, asked) = flume::bounded(1);
-        let (answer, answered) = flume::bounded(1);
+    fn spinning_receive_also_gets_slow_responses() {
+        let (request_sender, requests) = flume::bounded(1);
+        let (response_sender, responses) = flume::bounded(1);
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
-            let mut heard = Vec::new();
-            for wait in [Duration::ZERO, AWAKE_MAX / 2, AWAKE_MAX * 20] {
-                let _ = ask.send(wait);
-                heard.push(runtime.received_soon(&answered).await);
+            let mut received = Vec::new();
+            for wait in [Duration::ZERO, SPIN_WAIT_MAX / 2, SPIN_WAIT_MAX * 20] {
+                let _ = request_sender.send(wait);
+                received.push(runtime.recv_spinning(&responses).await);
             }
-            drop(ask);
-            heard.push(runtime.received_soon(&answered).await);
-            heard
+            drop(request_sender);
+            received.push(runtime.recv_spinning(&responses).await);
+            received
         });
         let other = std::thread::spawn(move || {
-            for wait in asked {
+            for wait in requests {
                 std::thread::sleep(wait);
-                let _ = answer.send(wait);
+                let _ = response_sender.send(wait);
             }
         });
         let found = core.expect("started").join().expect("ended");
-        assert_eq!(found, [Some(Duration::ZERO), Some(AWAKE_MAX / 2), Some(AWAKE_MAX * 20), None]);
+        assert_eq!(found, [Some(Duration::ZERO), Some(SPIN_WAIT_MAX / 2), Some(SPIN_WAIT_MAX * 20), None]);
         other.join().expect("no panic");
     }
 
     #[test]
-    fn a_long_query_has_short_turns_also_after_turns_that_were_used_up() {
+    fn long_query_keeps_short_slices_after_using_them_up() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let found = runtime.run(Priority::Query, async move {
-                work(SHORT_QUERY * 2).await;
-                let mut turns = Vec::new();
-                while turns.len() < 200 {
-                    let begun = Instant::now();
+                work(SHORT_QUERY_MAX * 2).await;
+                let mut slices = Vec::new();
+                while slices.len() < 200 {
+                    let start = Instant::now();
                     while !glommio::executor().need_preempt() {
                         std::hint::spin_loop();
                     }
-                    turns.push(begun.elapsed());
+                    slices.push(start.elapsed());
                     futures_lite::future::yield_now().await;
                 }
-                turns.sort_unstable();
+                slices.sort_unstable();
                 // Check the 75th percentile, which catches every second slice being too long.
-                turns[turns.len() * 3 / 4]
+                slices[slices.len() * 3 / 4]
             });
             found.await
         });
-        let turn = core.expect("started").join().expect("ended").expect("it ran");
-        assert!(turn < TURN * 2, "a quarter of the time slices are longer than {turn:?}");
+        let slice = core.expect("started").join().expect("ended").expect("it ran");
+        assert!(slice < DEFAULT_SLICE * 2, "a quarter of the time slices are longer than {slice:?}");
     }
 }

@@ -12,62 +12,69 @@ use std::time::{Duration, Instant};
 use glommio::TaskQueueHandle;
 
 use super::spawn_into;
-use super::ticker::{Ticked, Ticker, ticked};
+use super::ticker::{Ticker, TickerGuard, with_ticker};
 use crate::LocalFuture;
 
 /// A query that has run for this long on a core is demoted behind shorter ones. Under ingest load the rest of
 /// it then takes seven times as long, so interactive queries must finish within this time even on a slow
 /// machine.
-pub const SHORT_QUERY: Duration = Duration::from_millis(8);
+pub const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 
 /// A short query that yields while still runnable is polled again until it has run for this long in a row.
-const ANSWER_TURN: Duration = Duration::from_micros(750);
+const SHORT_QUERY_SLICE: Duration = Duration::from_micros(750);
 
 /// A query in the interactive queue. It moves to the queue for long queries once it has run for
 /// [`SHORT_QUERY_MAX`] or marks itself as long.
 pub struct ShortQuery {
     task: Option<LocalFuture<()>>,
-    worked: Duration,
-    watch: Option<(Arc<WakeWatch>, Waker)>,
-    ticker: Ticked,
-    long: TaskQueueHandle,
+    run_time: Duration,
+    wake_tracker: Option<(Arc<WakeTracker>, Waker)>,
+    ticker: TickerGuard,
+    long_queue: TaskQueueHandle,
     /// Set by the query to request its own demotion.
-    is_long_said: Rc<Cell<bool>>,
+    is_marked_long: Rc<Cell<bool>>,
 }
 
 impl ShortQuery {
     pub fn new(
         task: LocalFuture<()>,
         ticker: Rc<Ticker>,
-        long: TaskQueueHandle,
-        is_long_said: Rc<Cell<bool>>,
+        long_queue: TaskQueueHandle,
+        is_marked_long: Rc<Cell<bool>>,
     ) -> Self {
-        let ticker = Ticked::new(ticker);
-        Self { task: Some(task), worked: Duration::ZERO, watch: None, ticker, long, is_long_said }
+        let ticker = TickerGuard::new(ticker);
+        Self {
+            task: Some(task),
+            run_time: Duration::ZERO,
+            wake_tracker: None,
+            ticker,
+            long_queue,
+            is_marked_long,
+        }
     }
 
     /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (woken, waker) = self.watch.get_or_insert_with(|| WakeWatch::over(cx.waker()));
-        let mut begun = Instant::now();
-        self.ticker.note();
-        let ends = begun + ANSWER_TURN;
+        let (woken, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
+        let mut start = Instant::now();
+        self.ticker.before_poll();
+        let deadline = start + SHORT_QUERY_SLICE;
         loop {
             let Some(running) = &mut self.task else { return Poll::Ready(()) };
             woken.is_woken.store(false, Ordering::Relaxed);
-            self.is_long_said.set(false);
+            self.is_marked_long.set(false);
             let polled = running.as_mut().poll(&mut Context::from_waker(waker));
             let now = Instant::now();
-            self.worked += now - begun;
-            begun = now;
-            if polled.is_pending() && (self.worked > SHORT_QUERY || self.is_long_said.get()) {
+            self.run_time += now - start;
+            start = now;
+            if polled.is_pending() && (self.run_time > SHORT_QUERY_MAX || self.is_marked_long.get()) {
                 if let Some(task) = self.task.take() {
-                    spawn_into(self.long, ticked(task, Rc::clone(&self.ticker)));
+                    spawn_into(self.long_queue, with_ticker(task, Rc::clone(&self.ticker)));
                 }
                 return Poll::Ready(());
             }
             // If the query only yielded and has time left in its slice, poll it again.
-            if polled.is_ready() || now > ends || !woken.is_woken.load(Ordering::Relaxed) {
+            if polled.is_ready() || now > deadline || !woken.is_woken.load(Ordering::Relaxed) {
                 return polled;
             }
         }
@@ -75,30 +82,30 @@ impl ShortQuery {
 
     /// Converts the query into a standalone task. Discards the cached waker, which belongs to the task that
     /// polled the query until now.
-    pub fn guarded(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
-        self.watch = None;
+    pub fn into_task(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+        self.wake_tracker = None;
         poll_fn(move |cx| {
             let polled = self.poll(cx);
-            ticker.guard();
+            ticker.after_poll();
             polled
         })
     }
 }
 
 /// A waker that records each wakeup and forwards it to the task.
-struct WakeWatch {
+struct WakeTracker {
     task: Waker,
     is_woken: AtomicBool,
 }
 
-impl WakeWatch {
-    fn over(task: &Waker) -> (Arc<Self>, Waker) {
-        let watch = Arc::new(Self { task: task.clone(), is_woken: AtomicBool::new(false) });
-        (Arc::clone(&watch), watch.into())
+impl WakeTracker {
+    fn wrap(task: &Waker) -> (Arc<Self>, Waker) {
+        let tracker = Arc::new(Self { task: task.clone(), is_woken: AtomicBool::new(false) });
+        (Arc::clone(&tracker), tracker.into())
     }
 }
 
-impl Wake for WakeWatch {
+impl Wake for WakeTracker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }

@@ -11,14 +11,14 @@ use super::ticker::Ticker;
 use super::{SPIN_BEFORE_PARK, spawn_into};
 
 /// Time for a client on the same machine to wake up, read a response, and send its next query.
-const AWAKE: Duration = Duration::from_micros(100);
+const SPIN_TIME: Duration = Duration::from_micros(100);
 
 /// A timer with this period keeps the executor spinning, because it only sleeps after [`SPIN_BEFORE_PARK`]
 /// without work.
 const TICK: Duration = SPIN_BEFORE_PARK.checked_div(4).expect("four is not zero").saturating_mul(3);
 
 /// Keeps one core from sleeping.
-pub struct Awake {
+pub struct Spinner {
     queue: TaskQueueHandle,
     until: Cell<Instant>,
     is_ticking: Cell<bool>,
@@ -26,27 +26,27 @@ pub struct Awake {
     others: Rc<Ticker>,
 }
 
-impl Awake {
+impl Spinner {
     pub fn new(queue: TaskQueueHandle, others: Rc<Ticker>) -> Rc<Self> {
         Rc::new(Self { queue, until: Cell::new(Instant::now()), is_ticking: Cell::new(false), others })
     }
 
     /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while there is other work, which keeps
     /// the core awake anyway and whose sender may need the CPU.
-    pub fn stay(self: &Rc<Self>) {
-        if self.others.is_quick.get() {
+    pub fn keep_awake(self: &Rc<Self>) {
+        if self.others.is_active.get() {
             return;
         }
-        self.until.set(Instant::now() + AWAKE);
+        self.until.set(Instant::now() + SPIN_TIME);
         if self.is_ticking.replace(true) {
             return;
         }
-        let awake = Rc::clone(self);
+        let spinner = Rc::clone(self);
         spawn_into(self.queue, async move {
-            while Instant::now() < awake.until.get() && !awake.others.is_quick.get() {
+            while Instant::now() < spinner.until.get() && !spinner.others.is_active.get() {
                 glommio::timer::sleep(TICK).await;
             }
-            awake.is_ticking.set(false);
+            spinner.is_ticking.set(false);
         });
     }
 }
@@ -55,36 +55,36 @@ impl Awake {
 mod tests {
     use glommio::LocalExecutor;
 
-    use super::super::heartbeat::Beats;
+    use super::super::heartbeat::Heartbeat;
     use super::*;
 
     /// Waits until the core stops spinning.
-    async fn rests(awake: &Awake) {
-        while awake.is_ticking.get() {
-            glommio::timer::sleep(AWAKE).await;
+    async fn wait_until_stopped(spinner: &Spinner) {
+        while spinner.is_ticking.get() {
+            glommio::timer::sleep(SPIN_TIME).await;
         }
     }
 
     #[test]
-    fn a_core_stays_awake_for_a_while_and_only_while_there_is_no_other_work() {
+    fn core_spins_briefly_and_only_without_other_work() {
         LocalExecutor::default().run(async {
             let queue = glommio::executor().current_task_queue();
-            let others = Ticker::of_others(queue, &Beats::new());
-            let awake = Awake::new(queue, Rc::clone(&others));
-            awake.stay();
-            awake.stay();
-            assert!(awake.is_ticking.get());
-            rests(&awake).await;
-            awake.stay();
-            assert!(awake.is_ticking.get());
-            others.note();
-            awake.until.set(Instant::now() + Duration::from_secs(3_600));
+            let others = Ticker::for_other_work(queue, &Heartbeat::new());
+            let spinner = Spinner::new(queue, Rc::clone(&others));
+            spinner.keep_awake();
+            spinner.keep_awake();
+            assert!(spinner.is_ticking.get());
+            wait_until_stopped(&spinner).await;
+            spinner.keep_awake();
+            assert!(spinner.is_ticking.get());
+            others.before_poll();
+            spinner.until.set(Instant::now() + Duration::from_secs(3_600));
             // Other work stops the spinning before the deadline.
-            rests(&awake).await;
+            wait_until_stopped(&spinner).await;
             // On a busy machine, the ticker may already have gone idle again.
-            others.note();
-            awake.stay();
-            assert!(!awake.is_ticking.get());
+            others.before_poll();
+            spinner.keep_awake();
+            assert!(!spinner.is_ticking.get());
         });
     }
 }

@@ -11,7 +11,7 @@ use glommio::TaskQueueHandle;
 use tidemark_engine::disk::uring::is_writing;
 
 use super::alarm::Alarm;
-use super::heartbeat::Beats;
+use super::heartbeat::Heartbeat;
 use super::spawn_into;
 use crate::LocalFuture;
 
@@ -25,8 +25,8 @@ const GUARD: Duration = Duration::from_micros(200);
 
 /// After yielding the CPU, a core does not yield again for this multiple of the time that the yield took.
 /// This limits the cost to about a quarter of the time for queries and a tenth for other work.
-const QUERY_OFFER_PAUSE: u32 = 3;
-const OFFER_PAUSE: u32 = 10;
+const QUERY_YIELD_BACKOFF: u32 = 3;
+const YIELD_BACKOFF: u32 = 10;
 
 /// The timer interval for non-query work. Every sleep forces a memory barrier on all cores, so an interval of
 /// 1 ms slowed small writes by 8%.
@@ -36,100 +36,101 @@ const TICK_IDLE_MAX: Duration = Duration::from_millis(20);
 /// A periodic timer that stops after some time without work.
 pub struct Ticker {
     queue: TaskQueueHandle,
-    every: Duration,
+    interval: Duration,
     /// How long the timer keeps running without work.
     idle_max: Duration,
     idle: Cell<Duration>,
     /// Number of tasks that use this ticker.
     tasks: Cell<usize>,
     /// True while the timer runs at its base interval.
-    pub is_quick: Cell<bool>,
+    pub is_active: Cell<bool>,
     /// Another ticker. While it is active, this one does not slow down.
-    beside: Option<Rc<Self>>,
+    linked: Option<Rc<Self>>,
     /// Number of times that the timer task was started. A task exits once a newer one has started.
     starts: Cell<u64>,
-    beats: Rc<Beats>,
+    heartbeat: Rc<Heartbeat>,
     /// True while the one-shot timer that follows a fully used time slice is pending.
     is_guarded: Cell<bool>,
-    courtesy: Courtesy,
+    yielder: CpuYielder,
     /// Whether to yield the CPU even if this core has no disk write in flight.
-    always_offers: bool,
+    always_yields: bool,
 }
 
 /// Yields this core's CPU to other threads, at a limited rate.
 ///
 /// A kernel thread has little to do and returns the CPU quickly. A CPU-bound process would keep it for a
 /// whole OS time slice each time, so each yield is followed by a pause of `backoff` times its duration.
-struct Courtesy {
-    pause: u32,
+struct CpuYielder {
+    backoff: u32,
     next: Cell<Option<Instant>>,
 }
 
-impl Courtesy {
-    fn offer(&self) {
-        let begun = Instant::now();
-        if self.next.get().is_none_or(|next| next <= begun) {
+impl CpuYielder {
+    fn maybe_yield(&self) {
+        let start = Instant::now();
+        if self.next.get().is_none_or(|next| next <= start) {
             std::thread::yield_now();
-            let ended = Instant::now();
-            self.next.set(Some(ended + (ended - begun) * self.pause));
+            let end = Instant::now();
+            self.next.set(Some(end + (end - start) * self.backoff));
         }
     }
 }
 
 impl Ticker {
     /// Creates the ticker for queries, linked to the ticker for other work.
-    pub fn of_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
-        let beside = Some(Rc::clone(others));
-        let ticker = Self::new(queue, &others.beats, QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_OFFER_PAUSE);
-        Rc::new(Self { beside, always_offers: true, ..ticker })
+    pub fn for_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
+        let linked = Some(Rc::clone(others));
+        let ticker =
+            Self::new(queue, &others.heartbeat, QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_YIELD_BACKOFF);
+        Rc::new(Self { linked, always_yields: true, ..ticker })
     }
 
     /// Creates the ticker for non-query work.
-    pub fn of_others(queue: TaskQueueHandle, beats: &Rc<Beats>) -> Rc<Self> {
-        Rc::new(Self::new(queue, beats, TICK, TICK_IDLE_MAX, OFFER_PAUSE))
+    pub fn for_other_work(queue: TaskQueueHandle, heartbeat: &Rc<Heartbeat>) -> Rc<Self> {
+        Rc::new(Self::new(queue, heartbeat, TICK, TICK_IDLE_MAX, YIELD_BACKOFF))
     }
 
     fn new(
         queue: TaskQueueHandle,
-        beats: &Rc<Beats>,
-        every: Duration,
+        heartbeat: &Rc<Heartbeat>,
+        interval: Duration,
         idle_max: Duration,
-        pause: u32,
+        backoff: u32,
     ) -> Self {
-        let (idle, tasks, is_quick, starts, is_guarded, next) = Default::default();
-        let courtesy = Courtesy { pause, next };
-        let (beside, beats, always_offers) = (None, Rc::clone(beats), false);
+        let (idle, tasks, is_active, starts, is_guarded, next) = Default::default();
+        let yielder = CpuYielder { backoff, next };
+        let (linked, heartbeat, always_yields) = (None, Rc::clone(heartbeat), false);
         Self {
             queue,
-            every,
+            interval,
             idle_max,
             idle,
             tasks,
-            is_quick,
-            beside,
+            is_active,
+            linked,
             starts,
-            beats,
+            heartbeat,
             is_guarded,
-            courtesy,
-            always_offers,
+            yielder,
+            always_yields,
         }
     }
 
     /// Records activity and starts the timer if needed. This runs before every poll, so it avoids reading the
     /// clock.
-    pub fn note(self: &Rc<Self>) {
+    pub fn before_poll(self: &Rc<Self>) {
         self.idle.set(Duration::ZERO);
-        if self.is_quick.replace(true) {
+        if self.is_active.replace(true) {
             return;
         }
-        self.beats.work();
+        self.heartbeat.record_work();
         let start = self.starts.get() + 1;
         self.starts.set(start);
         let ticker = Rc::clone(self);
         spawn_into(self.queue, async move {
             let alarm = Alarm::new(1);
             while ticker.starts.get() == start
-                && let Some(pause) = ticker.pause()
+                && let Some(pause) = ticker.next_delay()
             {
                 alarm.set(pause * 2);
                 glommio::timer::sleep(pause).await;
@@ -139,32 +140,32 @@ impl Ticker {
 
     /// Stops the timer early if the running task, which has no more work, is the only one that uses this
     /// ticker.
-    pub fn rest(&self) {
+    pub fn mark_idle(&self) {
         if self.tasks.get() <= 1 {
             self.idle.set(self.idle_max);
         }
     }
 
     /// Advances the idle time and returns the delay until the next tick, or `None` if the timer should stop.
-    fn pause(&self) -> Option<Duration> {
+    fn next_delay(&self) -> Option<Duration> {
         let idle = self.idle.get();
-        let keeps_pace = self.beside.as_ref().is_some_and(|beside| beside.is_quick.get());
-        let pause = if keeps_pace { self.every } else { self.every.max(idle / 2) };
-        self.is_quick.set(idle < self.idle_max && pause == self.every);
+        let is_linked_active = self.linked.as_ref().is_some_and(|linked| linked.is_active.get());
+        let pause = if is_linked_active { self.interval } else { self.interval.max(idle / 2) };
+        self.is_active.set(idle < self.idle_max && pause == self.interval);
         self.idle.set(idle + pause);
         (idle < self.idle_max).then_some(pause)
     }
 
     /// If the time slice has expired, yields the CPU when needed and arms a one-shot timer. Call this after
     /// every poll.
-    pub fn guard(self: &Rc<Self>) {
+    pub fn after_poll(self: &Rc<Self>) {
         if !glommio::executor().need_preempt() {
             return;
         }
         // Without a yield, the kernel thread that makes a write durable can wait up to 4 ms for this CPU.
         // During a long query, so can a local client that has a batch to send.
-        if self.always_offers || is_writing() {
-            self.courtesy.offer();
+        if self.always_yields || is_writing() {
+            self.yielder.maybe_yield();
         }
         if self.is_guarded.replace(true) {
             return;
@@ -179,22 +180,22 @@ impl Ticker {
 }
 
 /// Registers a task with a ticker until dropped.
-pub struct Ticked(Rc<Ticker>);
+pub struct TickerGuard(Rc<Ticker>);
 
-impl Ticked {
+impl TickerGuard {
     pub fn new(ticker: Rc<Ticker>) -> Self {
         ticker.tasks.set(ticker.tasks.get() + 1);
         Self(ticker)
     }
 }
 
-impl Drop for Ticked {
+impl Drop for TickerGuard {
     fn drop(&mut self) {
         self.0.tasks.set(self.0.tasks.get() - 1);
     }
 }
 
-impl Deref for Ticked {
+impl Deref for TickerGuard {
     type Target = Rc<Ticker>;
 
     fn deref(&self) -> &Rc<Ticker> {
@@ -203,12 +204,12 @@ impl Deref for Ticked {
 }
 
 /// Wraps `task` so that `ticker` runs while the task is active.
-pub fn ticked(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
-    let ticker = Ticked::new(ticker);
+pub fn with_ticker(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+    let ticker = TickerGuard::new(ticker);
     poll_fn(move |cx| {
-        ticker.note();
+        ticker.before_poll();
         let polled = task.as_mut().poll(cx);
-        ticker.guard();
+        ticker.after_poll();
         polled
     })
 }
@@ -218,31 +219,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_timer_ends_when_the_last_task_has_nothing_more_to_do() {
-        let ticker = Ticker::of_others(TaskQueueHandle::default(), &Beats::new());
-        let tasks = [(); 2].map(|()| Ticked::new(Rc::clone(&ticker)));
+    fn timer_stops_when_the_last_task_is_idle() {
+        let ticker = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
+        let tasks = [(); 2].map(|()| TickerGuard::new(Rc::clone(&ticker)));
         let [first, _second] = tasks;
-        ticker.rest();
-        assert_eq!(ticker.pause(), Some(TICK));
+        ticker.mark_idle();
+        assert_eq!(ticker.next_delay(), Some(TICK));
         drop(first);
-        ticker.rest();
-        assert_eq!(ticker.pause(), None);
+        ticker.mark_idle();
+        assert_eq!(ticker.next_delay(), None);
     }
 
     #[test]
-    fn without_work_a_timer_rings_ever_less_often_unless_other_work_goes_on_beside() {
-        let others = Ticker::of_others(TaskQueueHandle::default(), &Beats::new());
-        let queries = Ticker::of_queries(TaskQueueHandle::default(), &others);
+    fn idle_timer_slows_down_unless_other_work_is_active() {
+        let others = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
+        let queries = Ticker::for_queries(TaskQueueHandle::default(), &others);
         let pauses = || {
             queries.idle.set(Duration::ZERO);
-            std::iter::from_fn(|| queries.pause()).collect::<Vec<_>>()
+            std::iter::from_fn(|| queries.next_delay()).collect::<Vec<_>>()
         };
         let alone = pauses();
         assert!(alone.is_sorted() && alone.starts_with(&[QUERY_TICK; 3]), "{alone:?}");
         assert!(alone.len() < 12 && alone.iter().sum::<Duration>() >= QUERY_TICK_IDLE_MAX, "{alone:?}");
-        others.is_quick.set(true);
+        others.is_active.set(true);
         assert_eq!(pauses(), vec![QUERY_TICK; 40]);
-        assert_eq!(std::iter::from_fn(|| others.pause()).collect::<Vec<_>>(), [TICK; 2]);
-        assert!(!others.is_quick.get() && !queries.is_quick.get());
+        assert_eq!(std::iter::from_fn(|| others.next_delay()).collect::<Vec<_>>(), [TICK; 2]);
+        assert!(!others.is_active.get() && !queries.is_active.get());
     }
 }

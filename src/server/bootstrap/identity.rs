@@ -7,9 +7,9 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, Malformed};
-use tidemark_engine::{Error, Result, coded_struct};
+use tidemark_engine::{Error, Result, binary_struct};
 
-const FOLDER: &str = "node";
+const DIR: &str = "node";
 
 /// Identifies a node for the lifetime of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,19 +21,19 @@ pub struct Identity {
     pub node: NodeId,
 }
 
-coded_struct!(Identity { token, cluster, node });
+binary_struct!(Identity { token, cluster, node });
 
 impl Identity {
     /// Loads the identity. Returns `None` if the directory is new or predates cluster support.
     pub async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
         let mut found = None;
-        let take = |offset, body: &[u8]| {
+        let on_record = |offset, body: &[u8]| {
             let malformed =
-                |Malformed(what)| Error::Corrupted { file: FOLDER.into(), offset, what: what.into() };
-            found = Some(binary::whole(body).map_err(malformed)?);
+                |Malformed(what)| Error::Corrupted { file: DIR.into(), offset, what: what.into() };
+            found = Some(binary::decode_exact(body).map_err(malformed)?);
             Ok(())
         };
-        let (journal, _) = Journal::open(disk.clone(), FOLDER, JournalOptions::growing(), take).await?;
+        let (journal, _) = Journal::open(disk.clone(), DIR, JournalOptions::growing(), on_record).await?;
         journal.close().await?;
         Ok(found)
     }
@@ -41,8 +41,8 @@ impl Identity {
     /// Saves the identity. It is durable when this returns.
     pub async fn save<D: Disk>(&self, disk: &D) -> Result<()> {
         let options = JournalOptions::growing();
-        let (journal, _) = Journal::open(disk.clone(), FOLDER, options, |_, _| Ok(())).await?;
-        journal.rewrite(&[&binary::bytes_of(self)]).await?;
+        let (journal, _) = Journal::open(disk.clone(), DIR, options, |_, _| Ok(())).await?;
+        journal.rewrite(&[&binary::encode(self)]).await?;
         journal.close().await
     }
 }
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_the_same_after_a_power_cut() {
+    fn identity_survives_power_failure() {
         let disk = SimDisk::new(1);
         assert_eq!(block_on(Identity::load(&disk)), Ok(None));
         let new = Identity { token: 7, cluster: 0, node: NodeId(0) };

@@ -28,7 +28,7 @@ pub fn receive_only(config: &mut Config, socket: &Path) {
 
 /// Asks the kernel to kill this process when its parent exits, so that a rerun of the tool can lock the
 /// directories.
-pub fn end_with_parent() {
+pub fn exit_with_parent() {
     // SAFETY: this `prctl` call takes only integers and does not access memory.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
 }

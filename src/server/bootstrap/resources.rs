@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use tidemark_config::Config;
-use tidemark_engine::disk::uring::{create_root, sync_folder};
+use tidemark_engine::disk::uring::{create_root, sync_dir};
 use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 use tidemark_tools::{is_backup, is_data_directory};
 
@@ -16,7 +16,7 @@ use super::wal_link::{claim_wal, link_wal, wal_ids};
 pub const CORE_BYTES_MIN: u64 = 64 << 20;
 
 /// By default, at most one core is started for each this many bytes of host memory.
-const CORE_BYTES_WANTED: u64 = 128 << 20;
+const HOST_BYTES_PER_CORE: u64 = 128 << 20;
 
 /// Lower bound on a core's open data file limit, regardless of the descriptor limit.
 const FILES_OPEN_MIN: usize = 8;
@@ -43,7 +43,7 @@ impl Resources {
         };
         let cores = match config.engine.cores {
             0 => {
-                let cores = host.cpu_quota.min((host.memory_bytes / CORE_BYTES_WANTED) as usize).max(1);
+                let cores = host.cpu_quota.min((host.memory_bytes / HOST_BYTES_PER_CORE) as usize).max(1);
                 let lockable = (host.memlock_bytes / MEMLOCK_BYTES_PER_CORE) as usize;
                 if lockable < cores {
                     tracing::warn!(
@@ -76,33 +76,34 @@ impl Resources {
 }
 
 /// A node's directories, created and locked. Dropping the value releases the lock.
-pub struct Folders {
+pub struct Dirs {
     pub data: PathBuf,
     pub meta: PathBuf,
     _lock: fs::File,
 }
 
-impl Folders {
+impl Dirs {
     pub fn open(config: &Config) -> Result<Self, String> {
-        let told = |what: &str, path: &Path, error: io::Error| format!("{what} {}: {error}", path.display());
+        let path_error =
+            |action: &str, path: &Path, error: io::Error| format!("{action} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
-        refuse_influxdb(&data, &meta)?;
-        refuse_backups(config)?;
-        for folder in [&data, &meta] {
-            create_root(folder).map_err(|error| told("cannot create", folder, error))?;
+        reject_influxdb_dirs(&data, &meta)?;
+        reject_backup_dirs(config)?;
+        for dir in [&data, &meta] {
+            create_root(dir).map_err(|error| path_error("cannot create", dir, error))?;
         }
         let lock = lock(&data)?;
         restrict_meta(&meta);
         let (wal, link) = (&config.data.wal_dir, data.join("wal"));
-        let is_new = !has_catalogue(&meta);
+        let is_new = !has_metadata(&meta);
         if !wal.as_os_str().is_empty() && *wal != link {
-            create_root(wal).map_err(|error| told("cannot create", wal, error))?;
+            create_root(wal).map_err(|error| path_error("cannot create", wal, error))?;
             link_wal(&link, wal, is_new)?;
-            sync_folder(&data).map_err(|error| told("cannot sync", &data, error))?;
-        } else if let (Ok(place), false) = (fs::read_link(&link), link.exists()) {
+            sync_dir(&data).map_err(|error| path_error("cannot sync", &data, error))?;
+        } else if let (Ok(target), false) = (fs::read_link(&link), link.exists()) {
             return Err(format!(
                 "the WAL directory {} does not exist; mount it, or set data.wal-dir to its new location",
-                place.display()
+                target.display()
             ));
         }
         claim_wal(&link)?;
@@ -137,18 +138,18 @@ pub fn restrict_meta(meta: &Path) {
     }
 }
 
-fn has_catalogue(meta: &Path) -> bool {
+fn has_metadata(meta: &Path) -> bool {
     meta.join("journal").exists()
 }
 
 /// Fails if the directories hold InfluxDB data, which this server would not read although the operator
 /// expects it to. Skips the check if Tidemark has already run there.
-fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
-    if has_catalogue(meta) {
+fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
+    if has_metadata(meta) {
         return Ok(());
     }
-    let catalogue = meta.join("meta.db");
-    let found = if catalogue.is_file() { Some(catalogue) } else { influxdb_shard(data) };
+    let meta_db = meta.join("meta.db");
+    let found = if meta_db.is_file() { Some(meta_db) } else { influxdb_shard(data) };
     let Some(found) = found else { return Ok(()) };
     Err(format!(
         "{} belongs to an InfluxDB installation, whose files Tidemark cannot use in place. Set \
@@ -160,16 +161,16 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
 
 /// Fails if a configured directory is a backup or is among its shards, which a server would delete.
 /// A directory that a server already uses is exempt: there, a backup was written into the server's directory.
-fn refuse_backups(config: &Config) -> Result<(), String> {
+fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     let (data, meta) = (&config.data.dir, &config.meta.dir);
     let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
-    let is_data_in_use = has_catalogue(meta) && is_data_directory(data);
+    let is_data_in_use = has_metadata(meta) && is_data_directory(data);
     let is_wal_in_use = resolve(&data.join("wal")) == resolve(wal);
     for (key, directory, is_in_use) in [
         ("data.dir", data, is_data_in_use),
         // It may be a link.
         ("data.dir", &data.join("data"), is_data_in_use),
-        ("meta.dir", meta, has_catalogue(meta)),
+        ("meta.dir", meta, has_metadata(meta)),
         ("data.wal-dir", wal, is_data_in_use && is_wal_in_use),
         ("hinted-handoff.dir", hints, hints.join("hints").is_dir()),
     ] {
@@ -201,14 +202,14 @@ fn resolve(path: &Path) -> Option<PathBuf> {
 
 /// Finds an InfluxDB shard: a `database/policy/id` directory that contains TSM files.
 fn influxdb_shard(data: &Path) -> Option<PathBuf> {
-    let folders = |folder: &Path| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let dirs = |dir: &Path| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect::<Vec<_>>()
     };
     // Tidemark's shards are in `data/<group>/<shard>`.
-    let is_ours = |folder: &PathBuf| folder.file_name().is_some_and(|name| name == "data" || name == "wal");
-    let databases = folders(data).into_iter().filter(|folder| !is_ours(folder));
-    let shards = databases.flat_map(|folder| folders(&folder)).flat_map(|folder| folders(&folder));
+    let is_ours = |dir: &PathBuf| dir.file_name().is_some_and(|name| name == "data" || name == "wal");
+    let databases = dirs(data).into_iter().filter(|dir| !is_ours(dir));
+    let shards = databases.flat_map(|dir| dirs(&dir)).flat_map(|dir| dirs(&dir));
     shards.into_iter().find(|shard| {
         let files = fs::read_dir(shard).into_iter().flatten().flatten();
         files.map(|file| file.path()).any(|path| path.extension().is_some_and(|ending| ending == "tsm"))
@@ -216,13 +217,14 @@ fn influxdb_shard(data: &Path) -> Option<PathBuf> {
 }
 
 /// Locks the directory, because two servers using it would corrupt it.
-fn lock(folder: &Path) -> Result<fs::File, String> {
-    let path = folder.join("lock");
-    let told = |error: io::Error| format!("cannot open {}: {error}", path.display());
-    let file = fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(told)?;
+fn lock(dir: &Path) -> Result<fs::File, String> {
+    let path = dir.join("lock");
+    let open_error = |error: io::Error| format!("cannot open {}: {error}", path.display());
+    let file =
+        fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(open_error)?;
     // SAFETY: the descriptor is open as long as `file`.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        return Err(format!("{} is in use by another process", folder.display()));
+        return Err(format!("{} is in use by another process", dir.display()));
     }
     Ok(file)
 }
@@ -248,13 +250,13 @@ pub fn group_id(group: &str) -> Result<Option<u32>, String> {
 /// Returns the WALs that a core replays: its own, and its share of those left by a run with more cores.
 pub fn wals_replayed(core: usize, cores: usize, found: &[u64]) -> Vec<u64> {
     let own = core as u64;
-    let left = found.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
-    std::iter::once(own).chain(left.copied()).collect()
+    let orphaned = found.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
+    std::iter::once(own).chain(orphaned.copied()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_config::Effective;
+    use tidemark_config::EffectiveConfig;
 
     use super::*;
 
@@ -264,7 +266,7 @@ mod tests {
 
     fn config(text: &str) -> Config {
         let text = format!("[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n{text}");
-        Effective::from_text(&text, |_| None).unwrap().config().unwrap()
+        EffectiveConfig::from_text(&text, |_| None).unwrap().config().unwrap()
     }
 
     #[test]
@@ -299,27 +301,29 @@ mod tests {
     }
 
     #[test]
-    fn the_folders_of_an_influxdb_are_named_and_left_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let (meta, data) = (folder.path().join("meta"), folder.path().join("data"));
+    fn influxdb_directories_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let (meta, data) = (dir.path().join("meta"), dir.path().join("data"));
         fs::create_dir_all(data.join("data/1/2")).unwrap();
         fs::write(data.join("data/1/2/0000000001.tsm"), "").unwrap();
-        assert_eq!(refuse_influxdb(&data, &meta), Ok(()));
+        assert_eq!(reject_influxdb_dirs(&data, &meta), Ok(()));
         fs::create_dir_all(data.join("telegraf/autogen/3")).unwrap();
         fs::write(data.join("telegraf/autogen/3/000000001-000000001.tsm"), "").unwrap();
         assert!(
-            refuse_influxdb(&data, &meta).unwrap_err().contains("telegraf/autogen/3 belongs to an InfluxDB")
+            reject_influxdb_dirs(&data, &meta)
+                .unwrap_err()
+                .contains("telegraf/autogen/3 belongs to an InfluxDB")
         );
         fs::create_dir_all(&meta).unwrap();
         fs::write(meta.join("meta.db"), "").unwrap();
-        assert!(refuse_influxdb(&data, &meta).unwrap_err().contains("meta.db belongs to an InfluxDB"));
+        assert!(reject_influxdb_dirs(&data, &meta).unwrap_err().contains("meta.db belongs to an InfluxDB"));
         // An earlier version started there.
         fs::create_dir_all(meta.join("journal")).unwrap();
-        assert_eq!(refuse_influxdb(&data, &meta), Ok(()));
+        assert_eq!(reject_influxdb_dirs(&data, &meta), Ok(()));
     }
 
     #[test]
-    fn groups_are_known_by_name_and_number() {
+    fn group_resolves_by_name_or_number() {
         assert_eq!(group_id(""), Ok(None));
         assert_eq!(group_id("root"), Ok(Some(0)));
         assert_eq!(group_id("42"), Ok(Some(42)));
@@ -327,11 +331,11 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_used_by_one_process_at_a_time() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = lock(folder.path()).unwrap();
-        assert!(lock(folder.path()).unwrap_err().contains("in use by another process"));
+    fn directory_lock_is_exclusive() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = lock(dir.path()).unwrap();
+        assert!(lock(dir.path()).unwrap_err().contains("in use by another process"));
         drop(held);
-        assert!(lock(folder.path()).is_ok());
+        assert!(lock(dir.path()).is_ok());
     }
 }

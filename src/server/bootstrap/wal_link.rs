@@ -16,8 +16,8 @@ const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
 
 /// Returns the ids of the WALs in a directory, in ascending order.
-pub fn wal_ids(folder: &Path) -> Vec<u64> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+pub fn wal_ids(dir: &Path) -> Vec<u64> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     // A WAL is a directory named after a core. Anything else, such as a copy named after a date, is not
     // replayed or emptied.
     let id_of = |entry: fs::DirEntry| {
@@ -33,7 +33,7 @@ pub fn wal_ids(folder: &Path) -> Vec<u64> {
 /// Points `link` at the directory `wal`. An existing link is changed only if the WAL was moved or copied
 /// there, since the server would otherwise start without acknowledged writes. `is_new`: there is no data yet.
 pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
-    let told = |error: io::Error| format!("{}: {error}", link.display());
+    let with_path = |error: io::Error| format!("{}: {error}", link.display());
     let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
     let is_empty = wal_ids(&wal).is_empty() && !is_new;
     if fs::canonicalize(link).is_ok_and(|known| known == wal) {
@@ -48,7 +48,7 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
     }
     let before = match fs::symlink_metadata(link) {
         Err(_) => None,
-        Ok(about) if about.is_symlink() => Some(fs::read_link(link).map_err(told)?),
+        Ok(metadata) if metadata.is_symlink() => Some(fs::read_link(link).map_err(with_path)?),
         Ok(_) => Some(link.to_owned()),
     };
     if let Some(before) = before {
@@ -70,9 +70,9 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
                 before.display()
             ));
         }
-        if is_link { fs::remove_file(link) } else { fs::remove_dir(link) }.map_err(told)?;
+        if is_link { fs::remove_file(link) } else { fs::remove_dir(link) }.map_err(with_path)?;
     }
-    std::os::unix::fs::symlink(&wal, link).map_err(told)
+    std::os::unix::fs::symlink(&wal, link).map_err(with_path)
 }
 
 /// Returns whether `wal` is a copy of the WAL of the data directory that contains `link`.
@@ -167,29 +167,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wal_that_was_moved_is_found_where_the_configuration_says() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = |name: &str| folder.path().join(name);
-        let link = place("wal");
+    fn moved_wal_is_relinked() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let link = path("wal");
         for name in ["old/0", "new", "wal/0"] {
-            fs::create_dir_all(place(name)).unwrap();
+            fs::create_dir_all(path(name)).unwrap();
         }
         // Move the WAL from the data directory to another disk.
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move its contents"));
-        fs::rename(link.join("0"), place("new/0")).unwrap();
-        link_wal(&link, &place("new"), false).unwrap();
+        assert!(link_wal(&link, &path("new"), false).unwrap_err().contains("move its contents"));
+        fs::rename(link.join("0"), path("new/0")).unwrap();
+        link_wal(&link, &path("new"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
         // Move the whole WAL directory again.
-        fs::remove_dir_all(place("old")).unwrap();
-        fs::rename(place("new"), place("old")).unwrap();
-        link_wal(&link, &place("old"), false).unwrap();
+        fs::remove_dir_all(path("old")).unwrap();
+        fs::rename(path("new"), path("old")).unwrap();
+        link_wal(&link, &path("old"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
         // An unmounted disk must not be mistaken for an empty WAL.
-        fs::rename(place("old"), place("unmounted")).unwrap();
-        fs::create_dir(place("new")).unwrap();
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move its contents"));
-        fs::create_dir(place("old")).unwrap();
-        assert!(link_wal(&link, &place("old"), false).unwrap_err().contains("is its disk mounted?"));
+        fs::rename(path("old"), path("unmounted")).unwrap();
+        fs::create_dir(path("new")).unwrap();
+        assert!(link_wal(&link, &path("new"), false).unwrap_err().contains("move its contents"));
+        fs::create_dir(path("old")).unwrap();
+        assert!(link_wal(&link, &path("old"), false).unwrap_err().contains("is its disk mounted?"));
     }
 
     #[test]

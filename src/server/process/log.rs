@@ -13,13 +13,13 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::recent_logs::Recent;
+use super::recent_logs::RecentWarnings;
 
 /// Capacity of the line queue. Lines are dropped when it is full.
 const LINES_MAX: usize = 10_000;
 
 /// How long shutdown waits for a blocked log.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to the thread that writes log lines.
 pub struct LineWriter {
@@ -39,11 +39,11 @@ impl LineWriter {
         };
         let (lines, receiver) = flume::bounded::<String>(LINES_MAX);
         let (reopen, reopened) = flume::unbounded::<File>();
-        let (told, written) = flume::unbounded();
+        let (flushed, written) = flume::unbounded();
         std::thread::Builder::new().name("log".to_owned()).spawn(move || {
             for line in receiver {
                 if line.is_empty() {
-                    let _ = told.send(());
+                    let _ = flushed.send(());
                     continue;
                 }
                 if let Some(file) = reopened.try_iter().last() {
@@ -70,8 +70,8 @@ impl LineWriter {
 
     /// Waits, with a timeout, until all queued lines are written.
     pub fn drain(&self) {
-        if self.lines.send_timeout(String::new(), DRAIN_MAX).is_ok() {
-            let _ = self.written.recv_timeout(DRAIN_MAX);
+        if self.lines.send_timeout(String::new(), DRAIN_TIMEOUT).is_ok() {
+            let _ = self.written.recv_timeout(DRAIN_TIMEOUT);
         }
     }
 }
@@ -118,7 +118,7 @@ impl MakeWriter<'_> for Events {
 }
 
 /// Starts logging to standard error in the configured format. Warnings and errors also go to `recent`.
-pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
+pub fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result<LineWriter> {
     use std::io::IsTerminal;
     let writer = LineWriter::start(None)?;
     let level = match config.level.to_ascii_lowercase().as_str() {
@@ -162,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_was_logged_is_in_the_file_at_the_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn drain_writes_all_queued_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let writer = LineWriter::start(Some(&path)).unwrap();
         for round in 1..=100 {
             (0..100).for_each(|_| writer.sender().send("a line\n".to_owned()).unwrap());

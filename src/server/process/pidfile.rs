@@ -19,9 +19,9 @@ impl Pidfile {
     /// Writes the PID file, replacing a stale one. Fails if a running server holds it, if it is a symbolic
     /// link, or if it contains anything but a process ID.
     pub fn write(path: &Path) -> Result<Self, String> {
-        let told = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
+        let with_path = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(told)?;
+            fs::create_dir_all(parent).map_err(with_path)?;
         }
         let foreign = || format!("{} exists and is not a pid file; choose another path", path.display());
         if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
@@ -29,20 +29,20 @@ impl Pidfile {
         }
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).read(true).write(true).custom_flags(libc::O_NOFOLLOW);
-        let mut file = options.open(path).map_err(told)?;
+        let mut file = options.open(path).map_err(with_path)?;
         // SAFETY: the descriptor is open as long as `file`.
         if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
             return Err(format!("the pid file {} is locked by a running server", path.display()));
         }
         let mut content = Vec::new();
-        let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(told)?;
+        let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(with_path)?;
         // The file is not synced, so a power failure can leave zeros in place of the digits.
         let is_pid = content.trim_ascii().iter().all(|&byte| byte.is_ascii_digit() || byte == 0);
         if length as u64 == PID_BYTES_MAX || !is_pid {
             return Err(foreign());
         }
-        file.set_len(0).and_then(|()| file.rewind()).map_err(told)?;
-        file.write_all(std::process::id().to_string().as_bytes()).map_err(told)?;
+        file.set_len(0).and_then(|()| file.rewind()).map_err(with_path)?;
+        file.write_all(std::process::id().to_string().as_bytes()).map_err(with_path)?;
         Ok(Self { path: path.to_owned(), locked: file })
     }
 }
@@ -62,9 +62,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_of_a_running_server_is_left_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("run/pid");
+    fn pid_file_of_running_server_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("run/pid");
         let first = Pidfile::write(&path).unwrap();
         assert!(Pidfile::write(&path).is_err_and(|error| error.contains("is locked by a running server")));
         assert_eq!(fs::read_to_string(&path).unwrap(), std::process::id().to_string());

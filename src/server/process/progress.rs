@@ -10,9 +10,9 @@ use tidemark_cli::errln;
 use crate::cores::start::ReplayGauges;
 
 /// Startups shorter than this report no progress.
-const QUIET: Duration = Duration::from_millis(300);
-const DRAWN_EVERY: Duration = Duration::from_millis(100);
-const LOGGED_EVERY: Duration = Duration::from_secs(2);
+const INITIAL_DELAY: Duration = Duration::from_millis(300);
+const DRAW_INTERVAL: Duration = Duration::from_millis(100);
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
 const BAR_WIDTH: usize = 40;
 
 /// Reports progress until dropped.
@@ -25,7 +25,7 @@ impl Progress {
     pub fn watch(gauges: ReplayGauges) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
-            if ended.recv_timeout(QUIET) != Err(RecvTimeoutError::Timeout) {
+            if ended.recv_timeout(INITIAL_DELAY) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             match std::io::stderr().is_terminal() {
@@ -56,7 +56,7 @@ fn draw(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
             let _ = write!(std::io::stderr(), "\r{}", bar(read, total));
             let _ = std::io::stderr().flush();
         }
-        if ended.recv_timeout(DRAWN_EVERY) != Err(RecvTimeoutError::Timeout) {
+        if ended.recv_timeout(DRAW_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             break;
         }
     }
@@ -78,7 +78,7 @@ fn bar(read: u64, total: u64) -> String {
 
 fn log(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
     let started = Instant::now();
-    while ended.recv_timeout(LOGGED_EVERY) == Err(RecvTimeoutError::Timeout) {
+    while ended.recv_timeout(LOG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let (bytes_read, bytes_total) = (gauges.read.sum(), gauges.total.sum());
         let seconds = started.elapsed().as_secs();
         if bytes_total == 0 {
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_is_always_as_wide_and_full_at_the_end() {
+    fn bar_has_constant_width_and_ends_full() {
         let at = |read| bar(read, 8 << 20);
         assert_eq!(at(0).len(), at(8 << 20).len());
         assert!(at(4 << 20).contains("#-") && at(4 << 20).contains(" 50 %"));

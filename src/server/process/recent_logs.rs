@@ -15,19 +15,19 @@ const LINES_MAX: usize = 200;
 
 /// A ring buffer of log lines, implemented as a bounded channel.
 #[derive(Clone)]
-pub struct Recent {
+pub struct RecentWarnings {
     sender: flume::Sender<Warning>,
     receiver: flume::Receiver<Warning>,
 }
 
-impl Default for Recent {
+impl Default for RecentWarnings {
     fn default() -> Self {
         let (sender, receiver) = flume::bounded(LINES_MAX);
         Self { sender, receiver }
     }
 }
 
-impl Recent {
+impl RecentWarnings {
     fn add(&self, mut line: Warning) {
         while let Err(flume::TrySendError::Full(back)) = self.sender.try_send(line) {
             let _ = self.receiver.try_recv();
@@ -43,7 +43,7 @@ impl Recent {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Recent {
+impl<S: Subscriber> Layer<S> for RecentWarnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut parts = Parts::default();
         event.record(&mut parts);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn the_newest_lines_are_kept_with_their_fields() {
-        let recent = Recent::default();
+        let recent = RecentWarnings::default();
         tracing::subscriber::with_default(tracing_subscriber::registry().with(recent.clone()), || {
             for at in 0..LINES_MAX + 5 {
                 tracing::warn!(at, query = %"SELECT 1", "slow query");

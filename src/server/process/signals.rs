@@ -10,60 +10,60 @@ use tidemark_cli::errln;
 
 /// The action that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum SignalAction {
     /// SIGTERM or SIGINT.
-    End,
+    Shutdown,
     /// SIGHUP: reopen logs and reload certificates.
     Reopen,
 }
 
 /// The process's signal receiver.
 #[derive(Clone)]
-pub struct Signals(flume::Receiver<Wish>);
+pub struct Signals(flume::Receiver<SignalAction>);
 
 impl Signals {
     /// Installs handlers for SIGINT, SIGTERM and SIGHUP, which then no longer terminate the process.
     pub fn watch() -> io::Result<Self> {
         let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM, SIGHUP])?;
-        let (wish, wishes) = flume::unbounded();
+        let (sender, receiver) = flume::unbounded();
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
             for signal in signals.forever() {
-                let asked = if signal == SIGHUP { Wish::Reopen } else { Wish::End };
-                if wish.send(asked).is_err() {
+                let action = if signal == SIGHUP { SignalAction::Reopen } else { SignalAction::Shutdown };
+                if sender.send(action).is_err() {
                     break;
                 }
             }
         })?;
-        Ok(Self(wishes))
+        Ok(Self(receiver))
     }
 
     /// Waits for the next signal.
-    pub async fn next(&self) -> Wish {
+    pub async fn next(&self) -> SignalAction {
         match self.0.recv_async().await {
-            Ok(wish) => wish,
+            Ok(action) => action,
             // The signal thread runs until the process exits.
             Err(_) => std::future::pending().await,
         }
     }
 
     /// Waits for a shutdown signal.
-    pub async fn end(&self) {
-        while self.next().await != Wish::End {}
+    pub async fn wait_for_shutdown(&self) {
+        while self.next().await != SignalAction::Shutdown {}
     }
 
     /// Starts a watchdog that exits the process at `deadline` or on a second shutdown signal.
-    pub fn end_hard_at(self, deadline: Instant) {
+    pub fn force_exit_at(self, deadline: Instant) {
         let watch = std::thread::Builder::new().name("hard-stop".to_owned()).spawn(move || {
-            let why = loop {
+            let reason = loop {
                 let left = deadline.saturating_duration_since(Instant::now());
                 match self.0.recv_timeout(left) {
-                    Ok(Wish::End) => break "second signal received",
-                    Ok(Wish::Reopen) => {}
+                    Ok(SignalAction::Shutdown) => break "second signal received",
+                    Ok(SignalAction::Reopen) => {}
                     Err(RecvTimeoutError::Disconnected) if !left.is_zero() => std::thread::sleep(left),
                     Err(_) => break "time limit reached",
                 }
             };
-            errln!("{why}, initializing hard shutdown");
+            errln!("{reason}, initializing hard shutdown");
             std::process::exit(1);
         });
         // Without the watchdog, a hung shutdown requires SIGKILL.

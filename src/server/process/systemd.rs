@@ -11,7 +11,7 @@ pub const READY: &str = "READY=1";
 pub const STOPPING: &str = "STOPPING=1";
 
 /// Notifies systemd if `NOTIFY_SOCKET` is set. A failure is only logged.
-pub fn tell(state: &str) {
+pub fn notify(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, state) {
         tracing::warn!(%error, ?socket, state, "failed to notify systemd");
@@ -32,17 +32,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_supervisor_is_told_by_path_and_by_abstract_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+    fn notifies_path_and_abstract_sockets() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
         let name = format!("tidemark-{}", path.display());
         let by_path = UnixDatagram::bind(&path).unwrap();
         let by_name = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         for (socket, given) in [(by_path, path.into_os_string()), (by_name, format!("@{name}").into())] {
             send(&given, READY).unwrap();
-            let mut told = [0; 64];
-            let bytes = socket.recv(&mut told).unwrap();
-            assert_eq!(&told[..bytes], READY.as_bytes());
+            let mut received = [0; 64];
+            let bytes = socket.recv(&mut received).unwrap();
+            assert_eq!(&received[..bytes], READY.as_bytes());
         }
         assert!(send(OsStr::new("/nowhere/notify"), READY).is_err());
     }

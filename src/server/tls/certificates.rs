@@ -21,15 +21,15 @@ pub struct Certificates {
 
 impl Certificates {
     pub fn read(config: &Config) -> Result<Self, String> {
-        Ok(Self { http: tls::of_http(config)?, inputs: tls::of_inputs(config)? })
+        Ok(Self { http: tls::for_http(config)?, inputs: tls::for_inputs(config)? })
     }
 }
 
 /// The certificates that a core currently presents to clients.
 #[derive(Clone)]
-pub struct Shown(Rc<RefCell<Certificates>>);
+pub struct ActiveCertificates(Rc<RefCell<Certificates>>);
 
-impl Shown {
+impl ActiveCertificates {
     pub fn new(certificates: Certificates) -> Self {
         Self(Rc::new(RefCell::new(certificates)))
     }

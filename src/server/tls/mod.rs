@@ -20,27 +20,27 @@ use super::inputs::InputTls;
 use crate::cluster::NodeTls;
 
 /// The validated `[tls]` settings.
-struct Rules {
+struct TlsPolicy {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
 }
 
 /// Rejects unsupported TLS versions and ciphers.
-pub fn examine(tls: &Tls) -> Result<(), String> {
-    Rules::new(tls).map(drop)
+pub fn validate_config(tls: &Tls) -> Result<(), String> {
+    TlsPolicy::new(tls).map(drop)
 }
 
 /// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
-pub fn of_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
-    let rules = Rules::new(&config.tls)?;
+pub fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
+    let rules = TlsPolicy::new(&config.tls)?;
     let http = &config.http;
     let server = || rules.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
     http.https_enabled.then(server).transpose()
 }
 
 /// Returns the TLS configurations of the TCP and OpenTSDB listeners.
-pub fn of_inputs(config: &Config) -> Result<InputTls, String> {
-    let rules = Rules::new(&config.tls)?;
+pub fn for_inputs(config: &Config) -> Result<InputTls, String> {
+    let rules = TlsPolicy::new(&config.tls)?;
     let tcp = config.tcp.iter().map(|section| {
         let is_on = section.enabled && section.tls_enabled;
         is_on.then(|| rules.server("tcp.certificate", &section.certificate, &section.private_key)).transpose()
@@ -58,20 +58,20 @@ pub fn of_inputs(config: &Config) -> Result<InputTls, String> {
 }
 
 /// Returns the client TLS configuration for subscriptions, if they are enabled.
-pub fn of_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+pub fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
     let section = &config.subscriber;
     section
         .enabled
-        .then(|| Rules::new(&config.tls)?.client(&section.ca_certs, section.insecure_skip_verify))
+        .then(|| TlsPolicy::new(&config.tls)?.client(&section.ca_certs, section.insecure_skip_verify))
         .transpose()
 }
 
 /// Returns the TLS configuration for connections between nodes, if a certificate is configured.
-pub fn of_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
+pub fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
     let is_on = !section.certificate.as_os_str().is_empty();
     is_on
-        .then(|| Rules::new(&config.tls)?.nodes(&section.certificate, &section.private_key, &section.ca))
+        .then(|| TlsPolicy::new(&config.tls)?.nodes(&section.certificate, &section.private_key, &section.ca))
         .transpose()
 }
 
@@ -79,7 +79,7 @@ pub fn of_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
 const SYSTEM_CERTIFICATES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-impl Rules {
+impl TlsPolicy {
     fn new(tls: &Tls) -> Result<Self, String> {
         let min = version(&tls.min_version, "min-version")?.unwrap_or(2);
         let max = version(&tls.max_version, "max-version")?.unwrap_or(3);
@@ -116,21 +116,21 @@ impl Rules {
             .with_protocol_versions(&self.versions)
             .map_err(|error| error.to_string())?;
         if skip_verify {
-            let verifier = Arc::new(Credulous(Arc::clone(&self.provider)));
+            let verifier = Arc::new(InsecureVerifier(Arc::clone(&self.provider)));
             let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
             return Ok(Arc::new(builder.with_no_client_auth()));
         }
         let mut trusted = rustls::RootCertStore::empty();
         if ca_certs.is_empty() {
             // Without a system CA bundle, no server is trusted.
-            let of_system =
+            let system_bundle =
                 SYSTEM_CERTIFICATES.iter().find_map(|file| fs::read(file).ok()).unwrap_or_default();
-            trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&of_system).flatten());
+            trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&system_bundle).flatten());
         } else {
-            let told = |what: String| format!("subscriber.ca-certs {what}");
-            let given = pem::certificates(Path::new(ca_certs)).map_err(told)?;
+            let with_key = |message: String| format!("subscriber.ca-certs {message}");
+            let given = pem::certificates(Path::new(ca_certs)).map_err(with_key)?;
             if trusted.add_parsable_certificates(given).0 == 0 {
-                return Err(told(format!("{ca_certs}: no valid X.509 v3 certificate found")));
+                return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found")));
             }
         }
         Ok(Arc::new(builder.with_root_certificates(trusted).with_no_client_auth()))
@@ -161,22 +161,22 @@ impl Rules {
         }
         let trusted = Arc::new(trusted);
         let (chain, private) = certificate_and_key(certificate, key)?;
-        let told = |error: rustls::Error| format!("{}: {error}", certificate.display());
+        let with_path = |error: rustls::Error| format!("{}: {error}", certificate.display());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&trusted), Arc::clone(&self.provider));
         let verifier = verifier.build().map_err(|error| format!("{}: {error}", ca.display()))?;
         let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
-            .map_err(told)?
+            .map_err(with_path)?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), private.clone_key())
-            .map_err(told)?;
+            .map_err(with_path)?;
         let client = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
-            .map_err(told)?
+            .map_err(with_path)?
             .with_root_certificates(trusted)
             .with_client_auth_cert(chain, private)
-            .map_err(told)?;
+            .map_err(with_path)?;
         Ok(NodeTls { server: Arc::new(server), client: Arc::new(client) })
     }
 }
@@ -191,9 +191,9 @@ fn certificate_and_key(certificate: &Path, key: &Path) -> Result<Certificate, St
 
 /// Accepts any server certificate. Implements `insecure-skip-verify`.
 #[derive(Debug)]
-struct Credulous(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -248,13 +248,13 @@ fn is_named(known: &str, wanted: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn rules(ciphers: &[&str], min: &str, max: &str) -> Result<Rules, String> {
+    fn rules(ciphers: &[&str], min: &str, max: &str) -> Result<TlsPolicy, String> {
         let ciphers = ciphers.iter().map(|&cipher| cipher.to_owned()).collect();
-        Rules::new(&Tls { ciphers, min_version: min.to_owned(), max_version: max.to_owned() })
+        TlsPolicy::new(&Tls { ciphers, min_version: min.to_owned(), max_version: max.to_owned() })
     }
 
     #[test]
-    fn versions_and_ciphers_are_those_asked_for_or_refused() {
+    fn versions_and_ciphers_are_applied_or_rejected() {
         assert_eq!(rules(&[], "", "").unwrap().versions.len(), 2);
         assert_eq!(rules(&[], "tls1.3", "").unwrap().versions, [&TLS13]);
         assert_eq!(rules(&[], "", "TLS1.2").unwrap().versions, [&TLS12]);

@@ -15,9 +15,9 @@ pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     let chain = certificates(certificate)?;
     let private = private_key(key)?;
-    let told = |what: &str| format!("{}: {what}", key.display());
+    let with_path = |message: &str| format!("{}: {message}", key.display());
     let key = provider.key_provider.load_private_key(private).map_err(|_| {
-        told("unsupported private key; use RSA (2048 bits or more), ECDSA (P-256, P-384) or Ed25519")
+        with_path("unsupported private key; use RSA (2048 bits or more), ECDSA (P-256, P-384) or Ed25519")
     })?;
     // Compare the keys here, because rustls's own check rejects X.509 v1 certificates that clients accept.
     let public = key.public_key();
@@ -53,15 +53,15 @@ fn describe(error: &pem::Error) -> String {
 
 /// Returns all certificates in a PEM file. Fails if there are none.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let told = |what: &str| format!("{}: {what}", file.display());
+    let with_path = |message: &str| format!("{}: {message}", file.display());
     let text = bytes(file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if found.is_empty() => {
-            Err(told("no certificate found; expected PEM format (-----BEGIN CERTIFICATE-----)"))
+            Err(with_path("no certificate found; expected PEM format (-----BEGIN CERTIFICATE-----)"))
         }
         Ok(found) => Ok(found),
-        Err(error) => Err(told(&describe(&error))),
+        Err(error) => Err(with_path(&describe(&error))),
     }
 }
 
@@ -115,8 +115,8 @@ VA==
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
 
     fn check(certificate: &str, key: &str, want: Result<(), &str>) {
-        let folder = tempfile::tempdir().unwrap();
-        let (first, second) = (folder.path().join("certificate"), folder.path().join("key"));
+        let dir = tempfile::tempdir().unwrap();
+        let (first, second) = (dir.path().join("certificate"), dir.path().join("key"));
         fs::write(&first, certificate).unwrap();
         fs::write(&second, key).unwrap();
         let second = if key.is_empty() { Path::new("") } else { &second };
@@ -129,7 +129,7 @@ VA==
     }
 
     #[test]
-    fn what_clients_cannot_use_is_told_at_the_start() {
+    fn unusable_certificates_and_keys_are_rejected() {
         check(VERSION_1, KEY, Ok(()));
         check(&format!("{KEY}{VERSION_1}"), "", Ok(()));
         check(KEY, "", Err("no certificate found"));

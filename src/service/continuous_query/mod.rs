@@ -23,14 +23,14 @@ use std::time::Duration;
 
 use tidemark_engine::model::{DatabaseId, TimeRange};
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{Command, ContinuousQueryRun, Data};
-use tidemark_query::result::{Cell, Collected};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
+use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, LateWatch, counters};
-use crate::statement::executor::{Asked, Executor};
-use crate::write::late_points::{self, Ranges};
-use crate::write::{Consistency, Owners, WriteRequest, Writer};
+use crate::statement::executor::{Executor, RequestContext};
+use crate::write::late_points::{self, TimeRangeSet};
+use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use other_nodes::OtherNodes;
 use schedule::Definition;
 
@@ -71,7 +71,7 @@ pub struct Settings {
 }
 
 /// Rejects all run requests. Used while this node is not the leader.
-pub async fn refuse(requests: flume::Receiver<RunRequest>) {
+pub async fn reject_requests(requests: flume::Receiver<RunRequest>) {
     while let Ok(request) = requests.recv_async().await {
         let _ = request.done.send(Err("continuous queries run only on the leader".to_owned()));
     }
@@ -83,13 +83,13 @@ type Key = (DatabaseId, String);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Progress {
     last_run: Option<i64>,
-    due_again: Ranges,
+    pending: TimeRangeSet,
     /// The part of `pending` that the schedule requested. It is computed even if it has begun to expire,
     /// which is true of every window as long as the retention period. Not persisted.
-    scheduled: Ranges,
+    scheduled: TimeRangeSet,
     error: String,
     /// Whether the last round left work unfinished.
-    goes_on: bool,
+    has_backlog: bool,
 }
 
 /// One continuous query within a round.
@@ -103,7 +103,7 @@ struct Job {
 pub struct Service {
     pub cores: Cores,
     pub executor: Executor,
-    pub writer: std::rc::Rc<Writer<Owners>>,
+    pub writer: std::rc::Rc<Writer<WriteBackend>>,
     pub settings: Settings,
     progress: BTreeMap<Key, Progress>,
     /// Each query's text and its parsed definition.
@@ -112,24 +112,24 @@ pub struct Service {
     is_watching: bool,
     other_nodes: OtherNodes,
     /// The time of the last scheduled round. Any query that is new now was created after it.
-    rounded_at: Option<i64>,
+    last_round_at: Option<i64>,
 }
 
 impl Service {
     pub fn new(
         cores: Cores,
         executor: Executor,
-        writer: std::rc::Rc<Writer<Owners>>,
+        writer: std::rc::Rc<Writer<WriteBackend>>,
         settings: Settings,
     ) -> Self {
         let data = cores.view().current();
         let progress = data.continuous_query_runs.iter().map(|run| {
             let progress = Progress {
                 last_run: (run.last_run != NEVER).then_some(run.last_run),
-                due_again: Ranges::new(&run.due_again),
-                scheduled: Ranges::default(),
+                pending: TimeRangeSet::new(&run.recompute),
+                scheduled: TimeRangeSet::default(),
                 error: run.error.clone(),
-                goes_on: false,
+                has_backlog: false,
             };
             ((run.database, run.name.clone()), progress)
         });
@@ -142,7 +142,7 @@ impl Service {
             settings,
             is_watching: true,
             other_nodes: OtherNodes::default(),
-            rounded_at: None,
+            last_round_at: None,
         }
     }
 
@@ -150,30 +150,32 @@ impl Service {
     pub async fn run(mut self, requests: flume::Receiver<RunRequest>) {
         let runtime = self.cores.runtime().clone();
         // Run the first round immediately, so that the cores get their watches.
-        let mut asked = None;
+        let mut run_request = None;
         loop {
-            if asked.is_some() || !self.is_unused() {
-                let Some(service) = runtime.run(Priority::Query, self.turn(asked)).await else { return };
+            if run_request.is_some() || !self.is_idle() {
+                let Some(service) = runtime.run(Priority::Query, self.run_once(run_request)).await else {
+                    return;
+                };
                 self = service;
             } else {
-                self.rounded_at = Some(runtime.wall_ns());
+                self.last_round_at = Some(runtime.wall_ns());
             }
             let request = async { requests.recv_async().await.map(Some) };
-            let waited = async {
-                match self.is_unused() {
-                    true => runtime.beat().await,
+            let tick = async {
+                match self.is_idle() {
+                    true => runtime.housekeeping_tick().await,
                     false => runtime.sleep(self.settings.run_interval).await,
                 }
                 Ok(None)
             };
             // The sender lives as long as the core.
-            let Ok(next) = futures_lite::future::or(request, waited).await else { return };
-            asked = next;
+            let Ok(next) = futures_lite::future::or(request, tick).await else { return };
+            run_request = next;
         }
     }
 
     /// Returns whether there are no continuous queries and no leftover state to clean up.
-    fn is_unused(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let data = self.cores.view().current();
         data.databases.iter().all(|database| database.continuous_queries.is_empty())
             && self.progress.is_empty()
@@ -182,11 +184,11 @@ impl Service {
     }
 
     /// Serves `run_request` if there is one, and otherwise runs a scheduled round.
-    async fn turn(mut self, asked: Option<RunRequest>) -> Self {
-        match asked {
+    async fn run_once(mut self, run_request: Option<RunRequest>) -> Self {
+        match run_request {
             Some(request) => {
-                let ran = self.run_now(&request).await;
-                let _ = request.done.send(ran);
+                let result = self.run_now(&request).await;
+                let _ = request.done.send(result);
             }
             None => self.round(self.cores.runtime().wall_ns()).await,
         }
@@ -201,9 +203,10 @@ impl Service {
         }
         for database in &data.databases {
             for query in &database.continuous_queries {
-                let is_meant = (request.database.is_empty() || request.database == database.name)
+                let is_selected = (request.database.is_empty() || request.database == database.name)
                     && (request.name.is_empty() || request.name == query.name);
-                if is_meant && let Some(progress) = self.progress.get_mut(&(database.id, query.name.clone()))
+                if is_selected
+                    && let Some(progress) = self.progress.get_mut(&(database.id, query.name.clone()))
                 {
                     progress.last_run = None;
                 }
@@ -216,7 +219,7 @@ impl Service {
     /// Runs a scheduled round.
     async fn round(&mut self, now: i64) {
         self.compute(now).await;
-        self.rounded_at = Some(now);
+        self.last_round_at = Some(now);
     }
 
     /// Performs steps 1 to 4 of a round.
@@ -229,48 +232,50 @@ impl Service {
         }
         self.exchange_late(&data, &jobs).await;
         for job in &jobs {
-            if job.is_due || self.progress[&job.key].goes_on {
-                self.work(job, now).await;
+            if job.is_due || self.progress[&job.key].has_backlog {
+                self.run_job(job, now).await;
             }
         }
-        self.note(&before).await;
+        self.persist_progress(&before).await;
     }
 
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
-    fn jobs(&mut self, data: &Data, now: i64) -> Vec<Job> {
+    fn jobs(&mut self, data: &ClusterMeta, now: i64) -> Vec<Job> {
         let mut jobs = Vec::new();
         for database in &data.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
                 let is_new = !self.progress.contains_key(&key);
                 let progress = self.progress.entry(key.clone()).or_default();
-                let known =
-                    self.definitions.get(&key).filter(|(text, _)| *text == info.query && !is_fleeting(text));
-                let read = match known {
+                let cached = self
+                    .definitions
+                    .get(&key)
+                    .filter(|(text, _)| *text == info.query && !depends_on_now(text));
+                let parsed = match cached {
                     Some((_, definition)) => Ok(definition.clone()),
-                    None => Definition::read(info, now),
+                    None => Definition::parse(info, now),
                 };
-                let definition = match read {
+                let definition = match parsed {
                     Ok(definition) => definition,
                     Err(error) => {
                         // Report the error once, not in every round.
                         if progress.error != error {
-                            self.failed(&key, &database.name, error);
+                            self.record_failure(&key, &database.name, error);
                         }
                         continue;
                     }
                 };
-                if known.is_none() {
+                if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.query.clone(), definition.clone()));
                 }
-                let run = match self.rounded_at {
-                    Some(rounded_at) if is_new => Some(definition.first_run(rounded_at, now)),
+                let run = match self.last_round_at {
+                    Some(last_round_at) if is_new => Some(definition.first_run(last_round_at, now)),
                     _ => definition.due(progress.last_run, now),
                 };
                 if let Some(run) = run {
-                    let range = catch_up(&definition, definition.range(run, now), &info.name);
-                    progress.due_again.add(range);
+                    let range = limit_catch_up(&definition, definition.range(run, now), &info.name);
+                    progress.pending.add(range);
                     progress.scheduled.add(range);
                     progress.last_run = Some(definition.last_run(now));
                 }
@@ -287,17 +292,17 @@ impl Service {
     }
 
     /// Installs new watches and collects late points (step 2).
-    async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
+    async fn exchange_late(&mut self, data: &ClusterMeta, jobs: &[Job]) {
         let mut watches = Vec::new();
         for job in jobs {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
             for source in job.definition.sources() {
                 watches.push(LateWatch {
-                    number: watch_number(&job.key),
+                    id: watch_id(&job.key),
                     database: source.database,
                     retention_policy: source.retention_policy,
                     measurement: source.measurement,
-                    before: job.definition.settled_before(last_run),
+                    before: job.definition.closed_before(last_run),
                     grain: job.definition.grain(),
                 });
             }
@@ -309,39 +314,37 @@ impl Service {
             marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
         }
         for (key, progress) in &mut self.progress {
-            let number = watch_number(key);
-            let ranges = marks.iter().filter(|mark| mark.number == number).flat_map(|mark| &mark.ranges);
+            let id = watch_id(key);
+            let ranges = marks.iter().filter(|mark| mark.watch_id == id).flat_map(|mark| &mark.ranges);
             // Later windows are left to the schedule.
-            let before =
-                watches.iter().find(|watch| watch.number == number).map_or(i64::MAX, |watch| watch.before);
-            ranges
-                .for_each(|range| progress.due_again.add(TimeRange::new(range.start, range.end.min(before))));
+            let before = watches.iter().find(|watch| watch.id == id).map_or(i64::MAX, |watch| watch.before);
+            ranges.for_each(|range| progress.pending.add(TimeRange::new(range.start, range.end.min(before))));
         }
     }
 
     /// Computes the pending windows of one query (step 3).
-    async fn work(&mut self, job: &Job, now: i64) {
+    async fn run_job(&mut self, job: &Job, now: i64) {
         let Some(progress) = self.progress.get_mut(&job.key) else { return };
         // Marks have a fixed length, but windows may not, so widen them to whole windows.
         let widened: Vec<_> =
-            progress.due_again.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
-        progress.due_again = Ranges::new(&widened);
-        progress.goes_on = false;
+            progress.pending.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
+        progress.pending = TimeRangeSet::new(&widened);
+        progress.has_backlog = false;
         for _ in 0..STATEMENTS_MAX {
             let Some(range) = self.next_range(job, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
             match self.execute(job, part, now).await {
                 Ok(()) => {}
-                Err(error) => return self.failed(&job.key, &job.database, error),
+                Err(error) => return self.record_failure(&job.key, &job.database, error),
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
-                progress.due_again.remove(part);
+                progress.pending.remove(part);
                 progress.scheduled.remove(part);
                 progress.error.clear();
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.goes_on = !progress.due_again.is_empty();
+            progress.has_backlog = !progress.pending.is_empty();
         }
     }
 
@@ -351,20 +354,20 @@ impl Service {
         let progress = self.progress.get_mut(&job.key)?;
         // Retention follows the real clock, whatever time a request names.
         let now = now.max(self.cores.runtime().wall_ns());
-        forget_expired(&mut progress.due_again, &job.definition, &self.cores.view().current(), now);
-        progress.scheduled.as_slice().iter().for_each(|range| progress.due_again.add(*range));
-        progress.due_again.as_slice().last().copied()
+        remove_expired(&mut progress.pending, &job.definition, &self.cores.view().current(), now);
+        progress.scheduled.as_slice().iter().for_each(|range| progress.pending.add(*range));
+        progress.pending.as_slice().last().copied()
     }
 
     async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
         let statement = job.definition.select_over(range, now)?;
-        let asked = Asked { database: job.database.clone(), ..Asked::default() };
-        let statement = asked.resolve(statement);
+        let context = RequestContext { database: job.database.clone(), ..RequestContext::default() };
+        let statement = context.resolve(statement);
         let started_ns = self.cores.runtime().monotonic_ns();
-        let mut answer = Collected::default();
-        self.executor.execute(&statement, &asked, &mut answer).await.map_err(|error| error.to_string())?;
-        let took_ns = self.cores.runtime().monotonic_ns() - started_ns;
-        let written = points_written(&answer);
+        let mut result = CollectingSink::default();
+        self.executor.execute(&statement, &context, &mut result).await.map_err(|error| error.to_string())?;
+        let duration_ns = self.cores.runtime().monotonic_ns() - started_ns;
+        let written = points_written(&result);
         let counters = self.cores.counters();
         counters::add(&counters.continuous_queries_ok, 1);
         counters::add(&counters.continuous_query_points, written);
@@ -375,16 +378,16 @@ impl Service {
                 start = range.start,
                 end = range.end,
                 written,
-                took_ms = took_ns / 1_000_000,
+                took_ms = duration_ns / 1_000_000,
                 "finished continuous query"
             );
         }
-        self.keep_statistics(job, range, written, took_ns).await;
+        self.write_statistics(job, range, written, duration_ns).await;
         Ok(())
     }
 
     /// Writes a `cq_query` point if `query-stats-enabled` is set.
-    async fn keep_statistics(&self, job: &Job, range: TimeRange, written: u64, took_ns: u64) {
+    async fn write_statistics(&self, job: &Job, range: TimeRange, written: u64, took_ns: u64) {
         let Some(database) = &self.settings.statistics_database else { return };
         let now = self.cores.runtime().wall_ns();
         let mut line = b"cq_query".to_vec();
@@ -411,7 +414,7 @@ impl Service {
         }
     }
 
-    fn failed(&mut self, key: &Key, database: &str, error: String) {
+    fn record_failure(&mut self, key: &Key, database: &str, error: String) {
         tracing::warn!(name = %key.1, database, %error, "continuous query failed");
         counters::add(&self.cores.counters().continuous_queries_failed, 1);
         if let Some(progress) = self.progress.get_mut(key) {
@@ -425,21 +428,21 @@ impl Service {
     }
 
     /// Persists the progress that has changed since `before` (step 4).
-    async fn note(&self, before: &BTreeMap<Key, Progress>) {
+    async fn persist_progress(&self, before: &BTreeMap<Key, Progress>) {
         let changed = self.progress.iter().filter(|(key, progress)| before.get(*key) != Some(progress));
         let runs: Vec<_> = changed
             .map(|(key, progress)| ContinuousQueryRun {
                 database: key.0,
                 name: key.1.clone(),
                 last_run: progress.last_run.unwrap_or(NEVER),
-                due_again: progress.due_again.as_slice().to_vec(),
+                recompute: progress.pending.as_slice().to_vec(),
                 error: progress.error.clone(),
             })
             .collect();
         if runs.is_empty() {
             return;
         }
-        if let Err(error) = self.cores.propose(Command::NoteContinuousQueryRuns { runs }).await {
+        if let Err(error) = self.cores.propose(Command::RecordContinuousQueryRuns { runs }).await {
             tracing::warn!(%error, "failed to persist continuous query progress");
         }
     }
@@ -447,19 +450,19 @@ impl Service {
 
 /// Returns the id of a query's watches. It is the same in every round and on every leader, so that a mark can
 /// be matched however late it arrives. A collision only causes needless recomputation.
-fn watch_number((database, name): &Key) -> u32 {
+fn watch_id((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
 
 /// Removes from `ranges` every window whose source data may be incomplete because of retention.
-fn forget_expired(ranges: &mut Ranges, definition: &Definition, data: &Data, now: i64) {
+fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, data: &ClusterMeta, now: i64) {
     for source in definition.sources() {
         let Some(policy) = data.retention_policy(&source.database, &source.retention_policy) else {
             continue;
         };
-        let oldest = policy.oldest_kept(now);
+        let oldest = policy.retention_cutoff(now);
         if oldest > i64::MIN {
-            ranges.forget_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
+            ranges.remove_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
         }
         // The policy may have been shorter when these were deleted.
         for group in
@@ -471,28 +474,28 @@ fn forget_expired(ranges: &mut Ranges, definition: &Definition, data: &Data, now
 }
 
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.
-fn is_fleeting(text: &str) -> bool {
+fn depends_on_now(text: &str) -> bool {
     text.contains("now()")
 }
 
 /// Limits `range` to the newest [`CATCH_UP_WINDOWS_MAX`] windows.
-fn catch_up(definition: &Definition, range: TimeRange, name: &str) -> TimeRange {
-    let kept = definition.newest_part(range, CATCH_UP_WINDOWS_MAX);
-    if kept != range {
+fn limit_catch_up(definition: &Definition, range: TimeRange, name: &str) -> TimeRange {
+    let limited = definition.newest_part(range, CATCH_UP_WINDOWS_MAX);
+    if limited != range {
         tracing::warn!(
             name,
             from = range.start,
-            to = kept.start,
+            to = limited.start,
             "continuous query missed too many windows; skipping the oldest"
         );
     }
-    kept
+    limited
 }
 
 /// Extracts the number of written points from the result of a `SELECT INTO`.
-fn points_written(answer: &Collected) -> u64 {
+fn points_written(result: &CollectingSink) -> u64 {
     let written =
-        answer.series.first().and_then(|series| series.values.get(1)).filter(|cells| !cells.is_empty());
+        result.series.first().and_then(|series| series.values.get(1)).filter(|cells| !cells.is_empty());
     match written.map(|cells| cells.get(0)) {
         Some(Cell::Integer(points)) => points as u64,
         _ => 0,
@@ -508,16 +511,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_of_a_deleted_shard_group_stay_expired_under_a_longer_policy() {
+    fn deleted_group_stays_expired_under_a_longer_policy() {
         let (mut data, group) = with_group(0, 1_000 * HOUR);
         apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end }).expect("applies");
         let policy = &data.retention_policy("db", "").expect("a policy").name;
         let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
         let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
         let definition =
-            Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
-        let mut ranges = Ranges::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
-        forget_expired(&mut ranges, &definition, &data, group.end);
+            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+        let mut ranges = TimeRangeSet::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
+        remove_expired(&mut ranges, &definition, &data, group.end);
         assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);
     }
 }

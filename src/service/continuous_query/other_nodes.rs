@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{bytes_of, whole};
-use tidemark_engine::task::join::together;
+use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::task::join::join_all;
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::cluster::{Call, NodeState, Nodes};
+use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{LateMark, LateWatch};
-use crate::statement::cluster_queries::Question;
+use crate::statement::cluster_queries::NodeRequest;
 
 /// How long a round waits for a node. A later response is used by a later round.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The RPC timeout. The node clears its marks when it responds, so a lost response loses them.
-const CALL_MAX: Duration = Duration::from_secs(60);
+const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's state for every other node.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl OtherNodes {
         watches: &[LateWatch],
     ) -> Vec<LateMark> {
         self.by_node.retain(|node, _| members.contains(node));
-        for node in members.iter().filter(|node| **node != nodes.this()) {
+        for node in members.iter().filter(|node| **node != nodes.local_id()) {
             self.by_node.entry(*node).or_default();
         }
         let exchanges = self.by_node.iter_mut().map(|(node, exchange)| async move {
@@ -54,7 +54,7 @@ impl OtherNodes {
             marks.extend(exchange.call(nodes, runtime, *node, watches).await.unwrap_or_default());
             marks
         });
-        together(exchanges.collect()).await.into_iter().flatten().collect()
+        join_all(exchanges.collect()).await.into_iter().flatten().collect()
     }
 }
 
@@ -73,14 +73,18 @@ impl Exchange {
         node: NodeId,
         watches: &[LateWatch],
     ) -> Option<Vec<LateMark>> {
-        if self.response.is_some() || nodes.state(node) == NodeState::Silent {
+        if self.response.is_some() || nodes.state(node) == NodeState::Unreachable {
             return None;
         }
-        let call =
-            nodes.call(node, Call::Core, bytes_of(&Question::ExchangeLate(watches.to_vec())), CALL_MAX);
+        let call = nodes.call(
+            node,
+            RpcMethod::Core,
+            encode(&NodeRequest::ExchangeLate(watches.to_vec())),
+            RPC_TIMEOUT,
+        );
         let (sender, response) = flume::bounded(1);
         runtime.spawn(Priority::Control, async move {
-            if let Some(marks) = call.await.ok().and_then(|bytes| whole(&bytes).ok()) {
+            if let Some(marks) = call.await.ok().and_then(|bytes| decode_exact(&bytes).ok()) {
                 let _ = sender.try_send(marks);
             }
         });

@@ -16,7 +16,7 @@ use tidemark_influxql::parse_statement;
 use tidemark_influxql::time_zone::Zone;
 use tidemark_meta::ContinuousQueryInfo;
 use tidemark_query::plan::compile::compile;
-use tidemark_query::plan::condition::{self, Clock};
+use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 /// Every time zone differs from UTC by a multiple of 15 minutes.
@@ -47,7 +47,7 @@ pub struct ReadSource {
 
 impl Definition {
     /// Parses a stored query. Offsets that use `now()` are resolved against `now`, in nanoseconds.
-    pub fn read(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
+    pub fn parse(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
         let statement = parse_statement(&info.query).map_err(|error| error.to_string())?;
         let Statement::CreateContinuousQuery(create) = statement else {
             return Err("query isn't a valid continuous query".to_owned());
@@ -63,9 +63,9 @@ impl Definition {
         let every = if create.resample_every > 0 { create.resample_every } else { interval };
         let look_back = match create.resample_for {
             0 => interval.max(every),
-            given => given,
+            duration => duration,
         };
-        let windows = |every| windows_of(every, offset, compiled.zone);
+        let windows = |every| unbounded_windows(every, offset, compiled.zone);
         Ok(Self { windows: windows(interval), runs: windows(every), select, interval, every, look_back })
     }
 
@@ -96,7 +96,7 @@ impl Definition {
     }
 
     /// Returns the time before which no future scheduled run computes any window.
-    pub fn settled_before(&self, last_run: i64) -> i64 {
+    pub fn closed_before(&self, last_run: i64) -> i64 {
         self.range_start(self.run_after(last_run))
     }
 
@@ -143,7 +143,7 @@ impl Definition {
     /// Returns the `SELECT` with its time condition replaced by `range`.
     pub fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
         let mut select = self.select.clone();
-        let clock = Clock { now, zone: self.windows.zone };
+        let clock = TimeContext { now, zone: self.windows.zone };
         let (condition, _) =
             condition::split(select.condition.as_deref(), clock).map_err(|error| error.to_string())?;
         let bound = |op, time| Expr::binary(op, Expr::var("time"), Expr::Time(time));
@@ -164,7 +164,7 @@ impl Definition {
     /// output would trigger recomputation forever.
     pub fn sources(&self) -> Vec<ReadSource> {
         let mut sources = Vec::new();
-        collect(&self.select, &mut sources);
+        collect_sources(&self.select, &mut sources);
         let Some(target) = self.select.target.as_ref().map(|target| &target.measurement) else {
             return sources;
         };
@@ -180,14 +180,14 @@ impl Definition {
     }
 }
 
-fn windows_of(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
+fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
 }
 
 /// Returns a bound on how many windows before its own a result reads. A transformation of an aggregate,
 /// such as `derivative(mean(v))`, reads one.
 fn earlier_windows_read(select: &SelectStatement) -> usize {
-    let of_fields = select.fields.iter().map(|field| {
+    let per_field = select.fields.iter().map(|field| {
         let mut nested = 0;
         field.expr.walk(&mut |expr| {
             nested += usize::from(
@@ -196,14 +196,14 @@ fn earlier_windows_read(select: &SelectStatement) -> usize {
         });
         nested
     });
-    let of_sources = select.sources.iter().map(|source| match source {
+    let per_source = select.sources.iter().map(|source| match source {
         Source::Measurement(_) => 0,
         Source::Subquery(inner) => earlier_windows_read(inner),
     });
-    of_fields.max().unwrap_or(0) + of_sources.max().unwrap_or(0)
+    per_field.max().unwrap_or(0) + per_source.max().unwrap_or(0)
 }
 
-fn collect(select: &SelectStatement, sources: &mut Vec<ReadSource>) {
+fn collect_sources(select: &SelectStatement, sources: &mut Vec<ReadSource>) {
     for source in &select.sources {
         match source {
             Source::Measurement(measurement) => sources.push(ReadSource {
@@ -215,7 +215,7 @@ fn collect(select: &SelectStatement, sources: &mut Vec<ReadSource>) {
                 },
             }),
             // The parser bounds the nesting.
-            Source::Subquery(inner) => collect(inner, sources),
+            Source::Subquery(inner) => collect_sources(inner, sources),
         }
     }
 }
@@ -234,7 +234,7 @@ mod tests {
             "CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m \
              GROUP BY {dimensions} END"
         );
-        Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query")
+        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query")
     }
 
     /// Checks the due run's range and the new `last_run`. `now` is in seconds; other times are in minutes.
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn each_run_computes_the_windows_that_ended_since_the_last() {
+    fn run_covers_windows_ended_since_the_last_run() {
         let query = query("", "time(10m)");
         check(&query, None, 65 * 60, Some((60, 60, 60)));
         check(&query, None, 70 * 60, Some((60, 70, 70)));
@@ -260,11 +260,11 @@ mod tests {
         check(&query, Some(60), 145 * 60, Some((60, 140, 140)));
         // The query still runs after the clock moves back.
         check(&query, Some(600), 70 * 60, Some((60, 70, 70)));
-        assert_eq!(query.settled_before(70 * MINUTE), 70 * MINUTE);
+        assert_eq!(query.closed_before(70 * MINUTE), 70 * MINUTE);
     }
 
     #[test]
-    fn the_first_run_computes_the_window_that_ended_since_the_query_came() {
+    fn first_run_covers_the_window_ended_since_creation() {
         let query = query("", "time(10m)");
         let computed = |created_after: i64, now: i64| {
             let range = query.range(query.first_run(created_after * MINUTE, now * MINUTE), now * MINUTE);
@@ -278,10 +278,10 @@ mod tests {
     }
 
     #[test]
-    fn for_looks_back_and_every_decides_when() {
+    fn resample_sets_look_back_and_frequency() {
         let for_an_hour = query("RESAMPLE FOR 60m", "time(10m)");
         check(&for_an_hour, Some(60), 70 * 60, Some((10, 70, 70)));
-        assert_eq!(for_an_hour.settled_before(70 * MINUTE), 20 * MINUTE);
+        assert_eq!(for_an_hour.closed_before(70 * MINUTE), 20 * MINUTE);
         // If runs are more frequent than windows, the open window is computed too.
         let often = query("RESAMPLE EVERY 5m", "time(10m)");
         check(&often, Some(60), 65 * 60, Some((60, 70, 65)));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_and_zones_move_windows_and_runs() {
+    fn offsets_and_zones_shift_windows_and_runs() {
         let offset = query("", "time(10m, 3m)");
         check(&offset, Some(63), 72 * 60, None);
         check(&offset, Some(63), 73 * 60, Some((63, 73, 73)));
@@ -305,12 +305,12 @@ mod tests {
         assert_eq!(zoned.due(Some(day), day + 23 * HOUR - 1), None);
         let run = zoned.due(Some(day), day + 23 * HOUR).expect("due");
         assert_eq!(zoned.range(run, run), TimeRange::new(day, day + 23 * HOUR));
-        assert_eq!(zoned.settled_before(day), day);
+        assert_eq!(zoned.closed_before(day), day);
         assert_eq!((offset.grain(), zoned.grain()), (10 * MINUTE, 15 * MINUTE));
     }
 
     #[test]
-    fn what_is_late_is_widened_to_whole_windows_and_worked_on_in_parts() {
+    fn late_range_is_widened_and_split_into_parts() {
         let query = query("", "time(1h)");
         let range = query.widen(TimeRange::new(HOUR + MINUTE, DAY + 1));
         assert_eq!(range, TimeRange::new(HOUR, DAY + HOUR));
@@ -319,11 +319,11 @@ mod tests {
     }
 
     #[test]
-    fn a_transformation_also_reads_the_window_before_its_own() {
+    fn transformation_reads_the_previous_window() {
         let check = |select: &str, end: i64| {
             let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
             let query =
-                Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+                Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
             assert_eq!(query.windows_reading(TimeRange::new(1, 2)), TimeRange::new(0, end * MINUTE));
         };
         check("SELECT mean(v) INTO n FROM m", 1);
@@ -331,12 +331,12 @@ mod tests {
     }
 
     #[test]
-    fn the_times_of_the_statement_are_replaced() {
+    fn time_condition_is_replaced() {
         let text = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE \
                     time > now() - 1h AND host = 'a' GROUP BY time(1m) END";
         let info = ContinuousQueryInfo { name: "cq".into(), query: text.into() };
         let select =
-            Definition::read(&info, 0).expect("a query").select_over(TimeRange::new(0, 60 * SECOND), 0);
+            Definition::parse(&info, 0).expect("a query").select_over(TimeRange::new(0, 60 * SECOND), 0);
         assert_eq!(
             select.expect("a statement").to_string(),
             "SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE (host = 'a') AND time >= '1970-01-01T00:00:00Z' \
@@ -345,10 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_reads_what_it_writes_has_no_late_points() {
+    fn query_reading_its_own_target_has_no_watches() {
         let sources = |select: &str| {
             let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
-            Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
                 .expect("a query")
                 .sources()
                 .len()
@@ -360,9 +360,9 @@ mod tests {
     }
 
     #[test]
-    fn a_query_without_aggregates_is_refused() {
+    fn query_without_aggregates_is_rejected() {
         let query = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT v INTO n FROM m END";
         let info = ContinuousQueryInfo { name: "cq".into(), query: query.into() };
-        assert!(Definition::read(&info, 0).is_err());
+        assert!(Definition::parse(&info, 0).is_err());
     }
 }

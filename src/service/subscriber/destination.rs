@@ -43,24 +43,24 @@ pub struct Destination {
 
 /// The result of one send.
 #[derive(Debug)]
-pub enum Sent {
+pub enum SendOutcome {
     Done,
     /// A transient failure. A retry may succeed.
     Failed(String),
     /// A permanent failure.
-    Refused(String),
+    Rejected(String),
 }
 
 /// An open connection to a destination.
-pub enum Link {
+pub enum Connection {
     Http(Client),
     Udp(UdpSocket, SocketAddr),
 }
 
 impl Destination {
     pub fn parse(url: &str) -> Result<Self, String> {
-        let bad = || format!("invalid URL {}", redact_url(url));
-        let (scheme, rest) = url.split_once("://").ok_or_else(bad)?;
+        let invalid_url = || format!("invalid URL {}", redact_url(url));
+        let (scheme, rest) = url.split_once("://").ok_or_else(invalid_url)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
@@ -69,18 +69,18 @@ impl Destination {
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
-        let (login, address) = match authority.rsplit_once('@') {
-            Some((login, address)) => (Some(login), address),
+        let (credentials, address) = match authority.rsplit_once('@') {
+            Some((credentials, address)) => (Some(credentials), address),
             None => (None, authority),
         };
-        let (host, port) = address.rsplit_once(':').ok_or_else(bad)?;
+        let (host, port) = address.rsplit_once(':').ok_or_else(invalid_url)?;
         let path = path.split(['?', '#']).next().unwrap_or_default().trim_end_matches('/');
         Ok(Self {
             scheme,
             host: host.trim_start_matches('[').trim_end_matches(']').to_owned(),
-            port: port.parse().map_err(|_| bad())?,
+            port: port.parse().map_err(|_| invalid_url())?,
             path: path.to_owned(),
-            authorization: login.map(basic),
+            authorization: credentials.map(basic_auth_header),
         })
     }
 
@@ -90,21 +90,21 @@ impl Destination {
         runtime: &Runtime,
         connector: &dyn Connector,
         tls: &Option<Arc<rustls::ClientConfig>>,
-    ) -> io::Result<Link> {
+    ) -> io::Result<Connection> {
         let address = self.resolve(runtime).await?;
         if self.scheme == Scheme::Udp {
             let any = match address {
                 SocketAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
                 SocketAddr::V6(_) => SocketAddr::from(([0; 16], 0)),
             };
-            return Ok(Link::Udp(UdpSocket::new(bind_udp(any, 0)?), address));
+            return Ok(Connection::Udp(UdpSocket::new(bind_udp(any, 0)?), address));
         }
         let mut stream = connector.connect(address).await?;
         if self.scheme == Scheme::Https {
             let config = tls.clone().ok_or_else(|| io::Error::other("TLS is not configured"))?;
             stream = Box::new(Tls::connect(stream, config, &self.host).await?) as Box<dyn Stream>;
         }
-        Ok(Link::Http(Client::new(stream).await?))
+        Ok(Connection::Http(Client::new(stream).await?))
     }
 
     async fn resolve(&self, runtime: &Runtime) -> io::Result<SocketAddr> {
@@ -123,27 +123,33 @@ impl Destination {
     }
 
     /// Sends lines with nanosecond timestamps. Unless the result is `Done`, the connection must be discarded.
-    pub async fn send(&self, link: &mut Link, database: &str, policy: &str, lines: &Bytes) -> Sent {
-        match link {
-            Link::Http(client) => self.post(client, database, policy, lines).await,
-            Link::Udp(socket, address) => {
+    pub async fn send(
+        &self,
+        connection: &mut Connection,
+        database: &str,
+        policy: &str,
+        lines: &Bytes,
+    ) -> SendOutcome {
+        match connection {
+            Connection::Http(client) => self.post(client, database, policy, lines).await,
+            Connection::Udp(socket, address) => {
                 for datagram in datagrams(lines) {
                     if let Err(error) = socket.send(datagram, *address).await {
-                        return Sent::Failed(error.to_string());
+                        return SendOutcome::Failed(error.to_string());
                     }
                 }
-                Sent::Done
+                SendOutcome::Done
             }
         }
     }
 
-    async fn post(&self, client: &mut Client, database: &str, policy: &str, lines: &Bytes) -> Sent {
+    async fn post(&self, client: &mut Client, database: &str, policy: &str, lines: &Bytes) -> SendOutcome {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let uri = format!(
             "{}/write?consistency=&db={}&precision=ns&rp={}",
             self.path,
-            encode(database),
-            encode(policy)
+            percent_encode(database),
+            percent_encode(policy)
         );
         let mut request = Request::builder()
             .method(Method::POST)
@@ -155,25 +161,29 @@ impl Destination {
         }
         let request = match request.body(Full::new(lines.clone())) {
             Ok(request) => request,
-            Err(error) => return Sent::Refused(error.to_string()),
+            Err(error) => return SendOutcome::Rejected(error.to_string()),
         };
-        match client.ask(request).await {
-            Ok((status, _)) if status.is_success() => Sent::Done,
+        match client.send(request).await {
+            Ok((status, _)) if status.is_success() => SendOutcome::Done,
             Ok((status, text)) => {
                 let text = String::from_utf8_lossy(&text[..text.len().min(200)]).trim().to_owned();
-                let what = format!("{status}: {text}");
-                if status.is_server_error() { Sent::Failed(what) } else { Sent::Refused(what) }
+                let message = format!("{status}: {text}");
+                if status.is_server_error() {
+                    SendOutcome::Failed(message)
+                } else {
+                    SendOutcome::Rejected(message)
+                }
             }
-            Err(error) => Sent::Failed(error.to_string()),
+            Err(error) => SendOutcome::Failed(error.to_string()),
         }
     }
 }
 
 /// Builds a Basic `Authorization` header value from a URL's percent-encoded `user:password`.
-fn basic(login: &str) -> String {
+fn basic_auth_header(credentials: &str) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (user, password) = login.split_once(':').unwrap_or((login, ""));
-    let plain = format!("{}:{}", decode(user), decode(password));
+    let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+    let plain = format!("{}:{}", percent_decode(user), percent_decode(password));
     let mut out = String::from("Basic ");
     for chunk in plain.as_bytes().chunks(3) {
         let bits =
@@ -189,7 +199,7 @@ fn basic(login: &str) -> String {
     out
 }
 
-fn decode(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut out = Vec::new();
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
@@ -205,10 +215,10 @@ fn decode(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-fn encode(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
+fn percent_encode(text: &str) -> String {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
     text.bytes()
-        .map(|byte| if plain(byte) { (byte as char).to_string() } else { format!("%{byte:02X}") })
+        .map(|byte| if is_unreserved(byte) { (byte as char).to_string() } else { format!("%{byte:02X}") })
         .collect()
 }
 
@@ -258,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_name_scheme_address_path_and_login() {
+    fn url_is_parsed_into_its_components() {
         let http = Destination::parse("http://me:p%40ss@h:9092/base/").expect("a URL");
         assert_eq!(
             (http.scheme, http.host.as_str(), http.port, http.path.as_str()),
@@ -272,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_keep_secrets_are_refused() {
+    fn metadata_and_non_unicast_addresses_are_rejected() {
         for (address, want) in [
             ("127.0.0.1", true),
             ("10.0.0.1", true),

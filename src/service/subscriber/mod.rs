@@ -14,21 +14,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_influxql::redact_url;
-use tidemark_meta::{Data, SubscriptionMode};
+use tidemark_meta::{ClusterMeta, SubscriptionMode};
 use tidemark_net::socket::Connector;
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, TaggedStats};
 use crate::write::subscription_tap::{Lines, Tap};
-use crate::write::{Owners, Writer};
-use destination::{Destination, Link, Sent};
+use crate::write::{WriteBackend, Writer};
+use destination::{Connection, Destination, SendOutcome};
 
 /// Limit on the bytes in one queue on one core.
 const QUEUE_BYTES_MAX: u64 = 16 << 20;
 
 /// Passes over all destinations before a request body is dropped.
 const ROUNDS_MAX: u32 = 5;
-const RETRY: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The `[subscriber]` configuration.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ pub struct Settings {
     /// Concurrent sends per queue on this core.
     pub concurrency: usize,
     /// Capacity of each queue on this core, in request bodies.
-    pub queue: usize,
+    pub queue_capacity: usize,
     pub connector: Rc<dyn Connector>,
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
@@ -54,7 +54,7 @@ struct Subscription {
 
 /// Send statistics for one destination.
 #[derive(Default)]
-struct Counts {
+struct DestinationStats {
     points: Cell<u64>,
     failures: Cell<u64>,
 }
@@ -63,36 +63,36 @@ struct Counts {
 struct Queue {
     subscription: Subscription,
     tap: Tap,
-    counts: Vec<Rc<Counts>>,
+    counts: Vec<Rc<DestinationStats>>,
 }
 
 pub struct Subscriber {
     cores: Cores,
-    writer: Rc<Writer<Owners>>,
+    writer: Rc<Writer<WriteBackend>>,
     settings: Settings,
     queues: RefCell<Vec<Queue>>,
     create_failures: Cell<u64>,
 }
 
 impl Subscriber {
-    pub fn new(cores: Cores, writer: Rc<Writer<Owners>>, settings: Settings) -> Self {
+    pub fn new(cores: Cores, writer: Rc<Writer<WriteBackend>>, settings: Settings) -> Self {
         Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
     }
 
     /// Starts queues for new subscriptions and stops those of dropped ones.
-    pub fn follow(&self, data: &Data) {
-        let wanted = wanted(data);
+    pub fn sync_with_metadata(&self, data: &ClusterMeta) {
+        let wanted = required_queues(data);
         let mut queues = self.queues.borrow_mut();
         if queues.len() == wanted.len()
-            && queues.iter().zip(&wanted).all(|(queue, one)| queue.subscription == *one)
+            && queues.iter().zip(&wanted).all(|(queue, subscription)| queue.subscription == *subscription)
         {
             return;
         }
-        let mut former = std::mem::take(&mut *queues);
+        let mut previous = std::mem::take(&mut *queues);
         for subscription in wanted {
-            let known = former.iter().position(|queue| queue.subscription == subscription);
+            let known = previous.iter().position(|queue| queue.subscription == subscription);
             let queue = match known {
-                Some(at) => Some(former.swap_remove(at)),
+                Some(at) => Some(previous.swap_remove(at)),
                 None => self.start(subscription),
             };
             queues.extend(queue);
@@ -111,7 +111,7 @@ impl Subscriber {
                 return None;
             }
         };
-        let (sender, receiver) = flume::bounded(self.settings.queue.max(1));
+        let (sender, receiver) = flume::bounded(self.settings.queue_capacity.max(1));
         let tap = Tap {
             database: subscription.database.clone(),
             retention_policy: subscription.retention_policy.clone(),
@@ -120,8 +120,8 @@ impl Subscriber {
             bytes_max: QUEUE_BYTES_MAX,
             points_lost: Rc::default(),
         };
-        let counts: Vec<Rc<Counts>> = destinations.iter().map(|_| Rc::default()).collect();
-        let shared = Rc::new(Shared {
+        let counts: Vec<Rc<DestinationStats>> = destinations.iter().map(|_| Rc::default()).collect();
+        let shared = Rc::new(QueueSender {
             cores: self.cores.clone(),
             settings: self.settings.clone(),
             subscription: subscription.clone(),
@@ -153,7 +153,7 @@ impl Subscriber {
                     name: "subscriber",
                     tags: vec![
                         ("database", subscription.database.clone()),
-                        ("destination", without_login(url)),
+                        ("destination", without_credentials(url)),
                         ("mode", mode_name(subscription.mode).to_owned()),
                         ("name", subscription.name.clone()),
                         ("retention_policy", subscription.retention_policy.clone()),
@@ -171,12 +171,12 @@ impl Subscriber {
 }
 
 /// Returns the queues that the metadata requires.
-fn wanted(data: &Data) -> Vec<Subscription> {
+fn required_queues(data: &ClusterMeta) -> Vec<Subscription> {
     let mut all = Vec::new();
     for database in &data.databases {
         for policy in &database.retention_policies {
             for info in &policy.subscriptions {
-                let one = |urls: &[String]| Subscription {
+                let queue_for = |urls: &[String]| Subscription {
                     database: database.name.clone(),
                     retention_policy: policy.name.clone(),
                     name: info.name.clone(),
@@ -184,8 +184,8 @@ fn wanted(data: &Data) -> Vec<Subscription> {
                     urls: urls.to_vec(),
                 };
                 match info.mode {
-                    SubscriptionMode::All => all.extend(info.destinations.chunks(1).map(one)),
-                    SubscriptionMode::Any => all.push(one(&info.destinations)),
+                    SubscriptionMode::All => all.extend(info.destinations.chunks(1).map(queue_for)),
+                    SubscriptionMode::Any => all.push(queue_for(&info.destinations)),
                 }
             }
         }
@@ -201,7 +201,7 @@ fn mode_name(mode: SubscriptionMode) -> &'static str {
 }
 
 /// Removes the credentials from a URL, for display.
-fn without_login(url: &str) -> String {
+fn without_credentials(url: &str) -> String {
     let url = redact_url(url);
     match url.split_once("://") {
         Some((scheme, rest)) => {
@@ -214,53 +214,53 @@ fn without_login(url: &str) -> String {
 }
 
 /// State shared by the sender tasks of one queue.
-struct Shared {
+struct QueueSender {
     cores: Cores,
     settings: Settings,
     subscription: Subscription,
     destinations: Vec<Destination>,
-    counts: Vec<Rc<Counts>>,
+    counts: Vec<Rc<DestinationStats>>,
     bytes: Rc<Cell<u64>>,
     /// The next destination in round-robin order.
     next: Cell<usize>,
     is_failing: Cell<bool>,
 }
 
-impl Shared {
+impl QueueSender {
     async fn send_all(&self, queue: flume::Receiver<Lines>) {
-        let mut links: Vec<Option<Link>> = self.destinations.iter().map(|_| None).collect();
+        let mut connections: Vec<Option<Connection>> = self.destinations.iter().map(|_| None).collect();
         while let Ok(lines) = queue.recv_async().await {
-            self.send(&lines, &mut links).await;
+            self.send(&lines, &mut connections).await;
             self.bytes.set(self.bytes.get() - lines.bytes.len() as u64);
         }
     }
 
     /// Sends to the next destination in round-robin order, and fails over to the others.
-    async fn send(&self, lines: &Lines, links: &mut [Option<Link>]) {
+    async fn send(&self, lines: &Lines, connections: &mut [Option<Connection>]) {
         let first = self.next.get() % self.destinations.len();
         self.next.set(first + 1);
-        let mut pause = RETRY;
+        let mut backoff = INITIAL_BACKOFF;
         for round in 0..ROUNDS_MAX {
             if round > 0 {
-                self.cores.runtime().sleep(pause).await;
-                pause *= 2;
+                self.cores.runtime().sleep(backoff).await;
+                backoff *= 2;
             }
-            for turn in 0..self.destinations.len() {
-                let at = (first + turn) % self.destinations.len();
-                match self.try_send(at, lines, &mut links[at]).await {
-                    Sent::Done => {
+            for offset in 0..self.destinations.len() {
+                let at = (first + offset) % self.destinations.len();
+                match self.try_send(at, lines, &mut connections[at]).await {
+                    SendOutcome::Done => {
                         let counts = &self.counts[at];
                         counts.points.set(counts.points.get() + lines.points);
-                        self.tell(None);
+                        self.log_transition(None);
                         return;
                     }
-                    Sent::Failed(error) => {
-                        links[at] = None;
-                        self.failed(at, &error);
+                    SendOutcome::Failed(error) => {
+                        connections[at] = None;
+                        self.record_failure(at, &error);
                     }
-                    Sent::Refused(error) => {
-                        links[at] = None;
-                        self.failed(at, &error);
+                    SendOutcome::Rejected(error) => {
+                        connections[at] = None;
+                        self.record_failure(at, &error);
                         return;
                     }
                 }
@@ -268,48 +268,48 @@ impl Shared {
         }
     }
 
-    async fn try_send(&self, at: usize, lines: &Lines, link: &mut Option<Link>) -> Sent {
+    async fn try_send(&self, at: usize, lines: &Lines, connection: &mut Option<Connection>) -> SendOutcome {
         let (runtime, destination) = (self.cores.runtime(), &self.destinations[at]);
         let sending = async {
             // The server may have closed an idle connection, so reconnect once without counting a failure.
-            if let Some(open) = link {
+            if let Some(open) = connection {
                 let sent = destination.send(
                     open,
                     &self.subscription.database,
                     &self.subscription.retention_policy,
                     &lines.bytes,
                 );
-                if let done @ (Sent::Done | Sent::Refused(_)) = sent.await {
+                if let done @ (SendOutcome::Done | SendOutcome::Rejected(_)) = sent.await {
                     return done;
                 }
-                *link = None;
+                *connection = None;
             }
             let open = match destination.connect(runtime, &*self.settings.connector, &self.settings.tls).await
             {
-                Ok(open) => link.insert(open),
-                Err(error) => return Sent::Failed(error.to_string()),
+                Ok(open) => connection.insert(open),
+                Err(error) => return SendOutcome::Failed(error.to_string()),
             };
             destination
                 .send(open, &self.subscription.database, &self.subscription.retention_policy, &lines.bytes)
                 .await
         };
         let sent = runtime.timeout(self.settings.timeout, sending).await;
-        sent.unwrap_or_else(|| Sent::Failed("timeout".to_owned()))
+        sent.unwrap_or_else(|| SendOutcome::Failed("timeout".to_owned()))
     }
 
-    fn failed(&self, at: usize, error: &str) {
+    fn record_failure(&self, at: usize, error: &str) {
         let counts = &self.counts[at];
         counts.failures.set(counts.failures.get() + 1);
-        self.tell(Some((at, error)));
+        self.log_transition(Some((at, error)));
     }
 
     /// Logs only transitions between failing and healthy.
-    fn tell(&self, failure: Option<(usize, &str)>) {
+    fn log_transition(&self, failure: Option<(usize, &str)>) {
         let was_failing = self.is_failing.replace(failure.is_some());
         let name = &self.subscription.name;
         match failure {
             Some((at, error)) if !was_failing => {
-                let destination = without_login(&self.subscription.urls[at]);
+                let destination = without_credentials(&self.subscription.urls[at]);
                 tracing::warn!(name, destination, error, "failed to send points to subscriber");
             }
             None if was_failing => tracing::info!(name, "subscriber is accepting points again"),
@@ -326,8 +326,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_has_a_queue_for_each_destination_and_any_has_one() {
-        let mut data = Data::default();
+    fn all_mode_queues_per_destination_and_any_mode_shares() {
+        let mut data = ClusterMeta::default();
         let create = |name: &str, mode| Command::CreateSubscription {
             database: "db".into(),
             retention_policy: "autogen".into(),
@@ -340,13 +340,14 @@ mod tests {
         {
             apply(&mut data, &command).expect("applies");
         }
-        let counts: Vec<_> = wanted(&data).into_iter().map(|one| (one.name, one.urls.len())).collect();
+        let counts: Vec<_> =
+            required_queues(&data).into_iter().map(|queue| (queue.name, queue.urls.len())).collect();
         assert_eq!(counts, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
     }
 
     #[test]
     fn passwords_in_urls_are_not_shown() {
-        assert_eq!(without_login("http://me:secret@h:1/x@y"), "http://h:1/x@y");
-        assert_eq!(without_login("udp://h:1"), "udp://h:1");
+        assert_eq!(without_credentials("http://me:secret@h:1/x@y"), "http://h:1/x@y");
+        assert_eq!(without_credentials("udp://h:1"), "udp://h:1");
     }
 }

@@ -3,8 +3,8 @@
 
 use std::io::{self, Write};
 
-use super::{Formatter, Tabwriter, visible};
-use crate::response::{Answer, Series, StatementResult, plain};
+use super::{Formatter, Tabwriter, escape_controls};
+use crate::response::{QueryResponse, Series, StatementResult, value_to_string};
 
 pub struct Column {
     is_terminal: bool,
@@ -15,8 +15,8 @@ pub struct Column {
 }
 
 impl Formatter for Column {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
-        answer.results.iter().try_for_each(|result| self.result(result, out))
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+        response.results.iter().try_for_each(|result| self.result(result, out))
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
@@ -35,7 +35,7 @@ impl Column {
         }
         let is_continued = result.series.first().is_some_and(|first| first.continues(&self.previous));
         if let Some(first) = result.series.first().filter(|_| !is_continued) {
-            self.previous = first.head();
+            self.previous = first.header();
         }
         if !is_continued && self.results > 0 {
             self.writer.write("\n", out)?;
@@ -44,7 +44,7 @@ impl Column {
         let mut text = String::new();
         for (at, series) in result.series.iter().enumerate() {
             if !is_continued {
-                head(series, at > 0, &mut text);
+                push_header(series, at > 0, &mut text);
             }
             for row in &series.values {
                 for (at, value) in row.iter().enumerate() {
@@ -52,8 +52,8 @@ impl Column {
                         text.push('\t');
                     }
                     match self.is_terminal {
-                        true => text.push_str(&visible(&plain(value))),
-                        false => text.push_str(&plain(value)),
+                        true => text.push_str(&escape_controls(&value_to_string(value))),
+                        false => text.push_str(&value_to_string(value)),
                     }
                 }
                 text.push('\n');
@@ -63,8 +63,8 @@ impl Column {
     }
 }
 
-fn head(series: &Series, is_later: bool, text: &mut String) {
-    if is_later {
+fn push_header(series: &Series, needs_separator: bool, text: &mut String) {
+    if needs_separator {
         text.push('\n');
     }
     if !series.name.is_empty() {
@@ -87,18 +87,18 @@ fn head(series: &Series, is_later: bool, text: &mut String) {
 #[cfg(test)]
 mod tests {
     use crate::format::Format;
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::tests::{CHUNKS, default_context, render};
 
     #[test]
-    fn series_have_heads_and_a_later_chunk_goes_on() {
+    fn continued_series_does_not_repeat_header() {
         assert_eq!(
-            shown(Format::Column, plain_surroundings(), &CHUNKS[..1]),
+            render(Format::Column, default_context(), &CHUNKS[..1]),
             "name: cpu\ntags: host=a\ntime mean note\n---- ---- ----\n1    1.5  x,y\n2         tab here\n\n\
              name: cpu\ntags: host=b\ntime mean note\n---- ---- ----\n1    20   <\"q\">\n"
         );
         let rows = r#"{"results":[{"series":[{"name":"m","columns":["time","v"],"values":[[1,2]]}]}]}"#;
         assert_eq!(
-            shown(Format::Column, plain_surroundings(), &[rows, rows]),
+            render(Format::Column, default_context(), &[rows, rows]),
             "name: m\ntime v\n---- -\n1    2\n1    2\n"
         );
     }
@@ -106,6 +106,6 @@ mod tests {
     #[test]
     fn messages_come_first() {
         let text = r#"{"results":[{"messages":[{"level":"warning","text":"old"}]},{}]}"#;
-        assert_eq!(shown(Format::Column, plain_surroundings(), &[text]), "warning: old.\n\n");
+        assert_eq!(render(Format::Column, default_context(), &[text]), "warning: old.\n\n");
     }
 }

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use super::Formatter;
-use crate::response::{Answer, Series, StatementResult, plain};
+use crate::response::{QueryResponse, Series, StatementResult, value_to_string};
 
 #[derive(Default)]
 pub struct Csv {
@@ -12,8 +12,8 @@ pub struct Csv {
 }
 
 impl Formatter for Csv {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
-        answer.results.iter().try_for_each(|result| self.result(result, out))
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+        response.results.iter().try_for_each(|result| self.result(result, out))
     }
 
     fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
@@ -25,7 +25,7 @@ impl Csv {
     fn result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
         let is_continued = result.series.first().is_some_and(|first| first.continues(&self.previous));
         if let Some(first) = result.series.first().filter(|_| !is_continued) {
-            self.previous = first.head();
+            self.previous = first.header();
         }
         for series in &result.series {
             let mut tags: Vec<String> =
@@ -34,19 +34,19 @@ impl Csv {
             let tags = tags.join(",");
             let has_name = !series.name.is_empty();
             if !is_continued {
-                let mut head: Vec<&str> = Vec::new();
-                head.extend(has_name.then_some("name"));
-                head.extend((!tags.is_empty()).then_some("tags"));
-                head.extend(series.columns.iter().map(String::as_str));
-                record(&head, out)?;
+                let mut header: Vec<&str> = Vec::new();
+                header.extend(has_name.then_some("name"));
+                header.extend((!tags.is_empty()).then_some("tags"));
+                header.extend(series.columns.iter().map(String::as_str));
+                write_record(&header, out)?;
             }
             for row in &series.values {
-                let cells: Vec<String> = row.iter().map(plain).collect();
+                let cells: Vec<String> = row.iter().map(value_to_string).collect();
                 let mut fields: Vec<&str> = Vec::new();
                 fields.extend(has_name.then_some(series.name.as_str()));
                 fields.extend((!tags.is_empty()).then_some(tags.as_str()));
                 fields.extend(cells.iter().map(String::as_str));
-                record(&fields, out)?;
+                write_record(&fields, out)?;
             }
         }
         Ok(())
@@ -55,7 +55,7 @@ impl Csv {
 
 /// Writes one record. A tab inside a value ends the field, because `influx` joins each row with tabs and then
 /// splits it again.
-fn record(fields: &[&str], out: &mut dyn Write) -> io::Result<()> {
+fn write_record(fields: &[&str], out: &mut dyn Write) -> io::Result<()> {
     for (at, field) in fields.iter().flat_map(|field| field.split('\t')).enumerate() {
         if at > 0 {
             out.write_all(b",")?;
@@ -78,12 +78,12 @@ fn needs_quotes(field: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::format::Format;
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::tests::{CHUNKS, default_context, render};
 
     #[test]
-    fn fields_are_quoted_where_they_must_be() {
+    fn fields_are_quoted_only_when_needed() {
         assert_eq!(
-            shown(Format::Csv, plain_surroundings(), &CHUNKS[..1]),
+            render(Format::Csv, default_context(), &CHUNKS[..1]),
             "name,tags,time,mean,note\ncpu,host=a,1,1.5,\"x,y\"\ncpu,host=a,2,,tab,here\n\
              name,tags,time,mean,note\ncpu,host=b,1,20,\"<\"\"q\"\">\"\n"
         );

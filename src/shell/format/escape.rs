@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 /// Replaces control characters with backslash escapes, for human-readable formats.
-pub fn visible(text: &str) -> Cow<'_, str> {
+pub fn escape_controls(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
         return Cow::Borrowed(text);
     }
@@ -25,8 +25,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_do_not_reach_a_terminal() {
-        assert_eq!(visible("a\x1b[2Jb\tc\n"), "a\\u001b[2Jb\\tc\\n");
-        assert_eq!(visible("höhe"), "höhe");
+    fn control_characters_are_escaped() {
+        assert_eq!(escape_controls("a\x1b[2Jb\tc\n"), "a\\u001b[2Jb\\tc\\n");
+        assert_eq!(escape_controls("höhe"), "höhe");
     }
 }

@@ -5,29 +5,29 @@ use std::io::{self, Write};
 use serde_json::Value;
 
 use super::Formatter;
-use crate::response::{Answer, Series, StatementResult};
+use crate::response::{QueryResponse, Series, StatementResult};
 
 pub struct Json {
     pretty: bool,
-    answer: Answer,
+    response: QueryResponse,
 }
 
 impl Json {
     pub fn new(pretty: bool) -> Self {
-        Self { pretty, answer: Answer::default() }
+        Self { pretty, response: QueryResponse::default() }
     }
 }
 
 impl Formatter for Json {
-    fn answer(&mut self, answer: Answer, _: &mut dyn Write) -> io::Result<()> {
-        self.answer.results.extend(answer.results);
-        self.answer.error = answer.error.or(self.answer.error.take());
+    fn write_chunk(&mut self, response: QueryResponse, _: &mut dyn Write) -> io::Result<()> {
+        self.response.results.extend(response.results);
+        self.response.error = response.error.or(self.response.error.take());
         Ok(())
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
         let mut writer = Writer { text: String::new(), pretty: self.pretty, depth: 0 };
-        writer.answer(&self.answer);
+        writer.response(&self.response);
         writer.text.push('\n');
         out.write_all(writer.text.as_bytes())
     }
@@ -40,14 +40,14 @@ struct Writer {
 }
 
 impl Writer {
-    fn answer(&mut self, answer: &Answer) {
-        let mut object = Items::default();
+    fn response(&mut self, response: &QueryResponse) {
+        let mut object = Container::default();
         object.open(self, '{');
-        if !answer.results.is_empty() {
+        if !response.results.is_empty() {
             object.key(self, "results");
-            self.list(&answer.results, Self::result);
+            self.list(&response.results, Self::result);
         }
-        if let Some(error) = answer.error.as_ref().filter(|error| !error.is_empty()) {
+        if let Some(error) = response.error.as_ref().filter(|error| !error.is_empty()) {
             object.key(self, "error");
             string(error, &mut self.text);
         }
@@ -55,7 +55,7 @@ impl Writer {
     }
 
     fn result(&mut self, result: &StatementResult) {
-        let mut object = Items::default();
+        let mut object = Container::default();
         object.open(self, '{');
         if !result.series.is_empty() {
             object.key(self, "series");
@@ -64,7 +64,7 @@ impl Writer {
         if !result.messages.is_empty() {
             object.key(self, "messages");
             self.list(&result.messages, |writer, message| {
-                let mut object = Items::default();
+                let mut object = Container::default();
                 object.open(writer, '{');
                 object.key(writer, "level");
                 string(&message.level, &mut writer.text);
@@ -81,7 +81,7 @@ impl Writer {
     }
 
     fn series(&mut self, series: &Series) {
-        let mut object = Items::default();
+        let mut object = Container::default();
         object.open(self, '{');
         if !series.name.is_empty() {
             object.key(self, "name");
@@ -90,7 +90,7 @@ impl Writer {
         let tags = series.sorted_tags();
         if !tags.is_empty() {
             object.key(self, "tags");
-            let mut inner = Items::default();
+            let mut inner = Container::default();
             inner.open(self, '{');
             for (key, value) in tags {
                 inner.key(self, key);
@@ -114,7 +114,7 @@ impl Writer {
     }
 
     fn list<T>(&mut self, items: &[T], mut write: impl FnMut(&mut Self, &T)) {
-        let mut list = Items::default();
+        let mut list = Container::default();
         list.open(self, '[');
         for item in items {
             list.next(self);
@@ -133,11 +133,11 @@ impl Writer {
 
 /// Writes the brackets, commas and line breaks of an object or array.
 #[derive(Default)]
-struct Items {
+struct Container {
     count: usize,
 }
 
-impl Items {
+impl Container {
     fn open(&mut self, writer: &mut Writer, bracket: char) {
         writer.text.push(bracket);
         writer.depth += 1;
@@ -148,7 +148,7 @@ impl Items {
             writer.text.push(',');
         }
         self.count += 1;
-        self.line(writer);
+        self.newline(writer);
     }
 
     fn key(&mut self, writer: &mut Writer, name: &str) {
@@ -160,12 +160,12 @@ impl Items {
     fn close(&mut self, writer: &mut Writer, bracket: char) {
         writer.depth -= 1;
         if self.count > 0 {
-            self.line(writer);
+            self.newline(writer);
         }
         writer.text.push(bracket);
     }
 
-    fn line(&self, writer: &mut Writer) {
+    fn newline(&self, writer: &mut Writer) {
         if writer.pretty {
             writer.text.push('\n');
             writer.text.extend(std::iter::repeat_n("    ", writer.depth));
@@ -194,13 +194,13 @@ pub fn string(text: &str, out: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
-    use crate::format::{Format, Surroundings};
+    use crate::format::tests::{CHUNKS, default_context, render};
+    use crate::format::{Format, FormatContext};
 
     #[test]
-    fn one_document_as_go_writes_it() {
+    fn chunks_merge_into_one_go_compatible_document() {
         assert_eq!(
-            shown(Format::Json, plain_surroundings(), &CHUNKS),
+            render(Format::Json, default_context(), &CHUNKS),
             concat!(
                 r#"{"results":[{"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time","mean","#,
                 r#""note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},"#,
@@ -211,15 +211,12 @@ mod tests {
                 "\n"
             )
         );
-        assert_eq!(
-            shown(Format::Json, plain_surroundings(), &[r#"{"error":"bad"}"#]),
-            "{\"error\":\"bad\"}\n"
-        );
+        assert_eq!(render(Format::Json, default_context(), &[r#"{"error":"bad"}"#]), "{\"error\":\"bad\"}\n");
     }
 
     #[test]
-    fn pretty_is_indented_by_four() {
-        let surroundings = Surroundings { pretty: true, ..plain_surroundings() };
+    fn pretty_output_indents_by_four_spaces() {
+        let context = FormatContext { pretty: true, ..default_context() };
         let text = r#"{"results":[{},{"series":[{"name":"m","columns":["v"],"values":[[1]]}]}]}"#;
         let want = "{\n    \"results\": [\n        {},\n        {\n            \"series\": \
             [\n                {\n                    \
@@ -228,6 +225,6 @@ mod tests {
                     \"values\": [\n                        [\n                            \
                     1\n                        ]\n                    ]\n                \
                     }\n            ]\n        }\n    ]\n}\n";
-        assert_eq!(shown(Format::Json, surroundings, &[text]), want);
+        assert_eq!(render(Format::Json, context, &[text]), want);
     }
 }

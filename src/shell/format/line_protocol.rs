@@ -9,14 +9,14 @@ use serde_json::Value;
 use tidemark_line_protocol::format::{put_field_key, put_measurement, put_string, put_tag};
 
 use super::Formatter;
-use crate::response::{Answer, Series};
+use crate::response::{QueryResponse, Series};
 
 /// The tag keys and integer fields of a measurement.
 #[derive(Debug, Clone, Default)]
 pub struct Schema {
     pub tag_keys: HashSet<String>,
     /// Maps each integer field to its line protocol suffix, `i` or `u`.
-    pub integers: HashMap<String, char>,
+    pub integer_suffixes: HashMap<String, char>,
 }
 
 /// Returns the schema of the named measurement.
@@ -37,7 +37,7 @@ impl LineProtocol {
 
     fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
         // Results without timestamps, such as those of `SHOW`, cannot be written as points.
-        let Some(time_at) = series.columns.iter().position(|column| column == "time") else {
+        let Some(time_index) = series.columns.iter().position(|column| column == "time") else {
             return writeln!(out, "# {}: skipped because it has no \"time\" column", series.name);
         };
         if self.schemas.len() >= SCHEMAS_MAX {
@@ -51,7 +51,7 @@ impl LineProtocol {
         let mut line = Vec::new();
         for row in &series.values {
             line.clear();
-            if put_row(series, schema, row, time_at, &mut line) {
+            if put_row(series, schema, row, time_index, &mut line) {
                 out.write_all(&line)?;
             }
         }
@@ -60,11 +60,11 @@ impl LineProtocol {
 }
 
 /// Appends a row as line protocol. Returns `false` if the row has no fields.
-fn put_row(series: &Series, schema: &Schema, row: &[Value], time_at: usize, line: &mut Vec<u8>) -> bool {
+fn put_row(series: &Series, schema: &Schema, row: &[Value], time_index: usize, line: &mut Vec<u8>) -> bool {
     put_measurement(line, series.name.as_bytes());
     let is_tag = |column: &str| schema.tag_keys.contains(column) && !series.tags.contains_key(column);
     let mut tags = series.sorted_tags();
-    let columns = || series.columns.iter().zip(row).enumerate().filter(|(at, _)| *at != time_at);
+    let columns = || series.columns.iter().zip(row).enumerate().filter(|(at, _)| *at != time_index);
     tags.extend(columns().filter_map(|(_, (column, value))| match value {
         Value::String(text) if is_tag(column) => Some((column.as_str(), text.as_str())),
         _ => None,
@@ -86,11 +86,11 @@ fn put_row(series: &Series, schema: &Schema, row: &[Value], time_at: usize, line
             Value::String(text) => put_string(line, text.as_bytes()),
             other => line.extend_from_slice(other.to_string().as_bytes()),
         }
-        if let (Value::Number(_), Some(letter)) = (value, schema.integers.get(column)) {
-            line.push(*letter as u8);
+        if let (Value::Number(_), Some(suffix)) = (value, schema.integer_suffixes.get(column)) {
+            line.push(*suffix as u8);
         }
     }
-    if let Some(time) = row.get(time_at).filter(|time| time.is_number()) {
+    if let Some(time) = row.get(time_index).filter(|time| time.is_number()) {
         line.extend_from_slice(format!(" {time}").as_bytes());
     }
     line.push(b'\n');
@@ -98,8 +98,8 @@ fn put_row(series: &Series, schema: &Schema, row: &[Value], time_at: usize, line
 }
 
 impl Formatter for LineProtocol {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
-        answer
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+        response
             .results
             .iter()
             .flat_map(|result| &result.series)
@@ -114,29 +114,29 @@ impl Formatter for LineProtocol {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::tests::{plain_surroundings, shown};
-    use crate::format::{Format, Surroundings};
+    use crate::format::tests::{default_context, render};
+    use crate::format::{Format, FormatContext};
 
     #[test]
-    fn tags_and_integers_are_known_by_the_schema() {
+    fn schema_determines_tags_and_integers() {
         let source: SchemaSource = Box::new(|_| Schema {
             tag_keys: ["host".to_owned()].into(),
-            integers: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
+            integer_suffixes: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
         });
         let text = r#"{"results":[{"series":[{"name":"a b","columns":["time","host","n","u","s","ok",
             "v"],"values":[[5,"x y",3,4,"q\"q",true,1.5],[6,"z",null,null,null,null,null],
             [7,null,1,null,null,null,2]]}]}]}"#;
         assert_eq!(
-            shown(Format::Line, Surroundings { schema: Some(source), ..plain_surroundings() }, &[text]),
+            render(Format::Line, FormatContext { schema: Some(source), ..default_context() }, &[text]),
             "a\\ b,host=x\\ y n=3i,u=4u,s=\"q\\\"q\",ok=true,v=1.5 5\na\\ b n=1i,v=2 7\n"
         );
     }
 
     #[test]
-    fn answers_without_time_are_no_points() {
+    fn series_without_time_is_skipped() {
         let text = r#"{"results":[{"series":[{"name":"databases","columns":["name"],"values":[["d"]]}]}]}"#;
         assert_eq!(
-            shown(Format::Line, plain_surroundings(), &[text]),
+            render(Format::Line, default_context(), &[text]),
             "# databases: skipped because it has no \"time\" column\n"
         );
     }

@@ -18,9 +18,9 @@ mod vertical;
 
 use std::io::{self, Write};
 
-use super::response::{Answer, Series, plain};
+use super::response::{QueryResponse, Series, value_to_string};
 
-pub use escape::visible;
+pub use escape::escape_controls;
 pub use json::string as json_string;
 pub use line_protocol::{Schema, SchemaSource};
 pub use tabwriter::Tabwriter;
@@ -59,21 +59,21 @@ impl Format {
     }
 
     /// Returns whether the format is meant for reading on screen, and so may use the pager.
-    pub fn is_for_people(self) -> bool {
+    pub fn is_human_readable(self) -> bool {
         matches!(self, Self::Column | Self::Table | Self::Vertical | Self::Markdown)
     }
 }
 
 /// Renders a query response as text.
 pub trait Formatter {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()>;
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()>;
 
     /// Writes any buffered output. Call it after the last chunk.
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()>;
 }
 
 /// Settings and terminal properties that formatters depend on.
-pub struct Surroundings {
+pub struct FormatContext {
     pub pretty: bool,
     /// The terminal width in columns, or `None` if the output is not a terminal.
     pub width: Option<usize>,
@@ -83,29 +83,29 @@ pub struct Surroundings {
     pub schema: Option<SchemaSource>,
 }
 
-pub fn formatter(format: Format, surroundings: Surroundings) -> Box<dyn Formatter> {
+pub fn formatter(format: Format, context: FormatContext) -> Box<dyn Formatter> {
     match format {
-        Format::Column => Box::new(column::Column::new(surroundings.is_terminal)),
+        Format::Column => Box::new(column::Column::new(context.is_terminal)),
         Format::Csv => Box::new(csv::Csv::default()),
-        Format::Json => Box::new(json::Json::new(surroundings.pretty)),
+        Format::Json => Box::new(json::Json::new(context.pretty)),
         Format::Ndjson => Box::new(ndjson::Ndjson),
-        Format::Line => Box::new(line_protocol::LineProtocol::new(surroundings.schema)),
-        Format::Table => Box::new(table::Table::new(surroundings.width, surroundings.is_terminal)),
+        Format::Line => Box::new(line_protocol::LineProtocol::new(context.schema)),
+        Format::Table => Box::new(table::Table::new(context.width, context.is_terminal)),
         Format::Vertical => Box::new(vertical::Vertical::default()),
         Format::Markdown => Box::new(markdown::Markdown::default()),
     }
 }
 
 /// Prints the server's messages as `influx` does.
-fn messages(answer: &Answer, out: &mut dyn Write) -> io::Result<()> {
-    for message in answer.results.iter().flat_map(|result| &result.messages) {
+fn write_messages(response: &QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+    for message in response.results.iter().flat_map(|result| &result.messages) {
         writeln!(out, "{}: {}.", message.level, message.text)?;
     }
     Ok(())
 }
 
 /// Returns the column names with the tag keys inserted, and the corresponding tag values.
-fn widened(series: &Series) -> (Vec<String>, Vec<String>) {
+fn columns_with_tags(series: &Series) -> (Vec<String>, Vec<String>) {
     let tags = series.sorted_tags();
     // Time stays the first column.
     let at = usize::from(series.columns.first().is_some_and(|first| first == "time"));
@@ -115,11 +115,11 @@ fn widened(series: &Series) -> (Vec<String>, Vec<String>) {
 }
 
 /// Returns the cells of a row, with the tag values inserted after the time column.
-fn widened_row(series: &Series, row: &[serde_json::Value], tags: &[String]) -> Vec<String> {
+fn row_with_tags(series: &Series, row: &[serde_json::Value], tags: &[String]) -> Vec<String> {
     let at = usize::from(series.columns.first().is_some_and(|first| first == "time")).min(row.len());
-    let mut cells: Vec<String> = row[..at].iter().map(plain).collect();
+    let mut cells: Vec<String> = row[..at].iter().map(value_to_string).collect();
     cells.extend(tags.iter().cloned());
-    cells.extend(row[at..].iter().map(plain));
+    cells.extend(row[at..].iter().map(value_to_string));
     cells
 }
 
@@ -137,26 +137,26 @@ pub(super) mod tests {
             "mean","note"],"values":[[2,3e+21,"|"]]}]}]}"#,
     ];
 
-    pub fn shown(format: Format, surroundings: Surroundings, documents: &[&str]) -> String {
-        let mut formatter = formatter(format, surroundings);
+    pub fn render(format: Format, context: FormatContext, documents: &[&str]) -> String {
+        let mut formatter = formatter(format, context);
         let mut out = Vec::new();
         for document in documents {
-            formatter.answer(serde_json::from_str(document).unwrap(), &mut out).unwrap();
+            formatter.write_chunk(serde_json::from_str(document).unwrap(), &mut out).unwrap();
         }
         formatter.finish(&mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
 
-    pub fn plain_surroundings() -> Surroundings {
-        Surroundings { pretty: false, width: None, is_terminal: false, schema: None }
+    pub fn default_context() -> FormatContext {
+        FormatContext { pretty: false, width: None, is_terminal: false, schema: None }
     }
 
     #[test]
-    fn every_format_has_a_name_and_shows_an_empty_answer() {
+    fn every_format_has_a_name_and_renders_empty_results() {
         for (name, format) in FORMATS {
             assert_eq!(Format::from_name(name), Some(format));
             assert_eq!(format.name(), name);
-            let empty = shown(format, plain_surroundings(), &[r#"{"results":[{"statement_id":0}]}"#]);
+            let empty = render(format, default_context(), &[r#"{"results":[{"statement_id":0}]}"#]);
             let want = if format == Format::Json { "{\"results\":[{}]}\n" } else { "" };
             assert_eq!(empty, want, "{name}");
         }

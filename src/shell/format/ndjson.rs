@@ -4,16 +4,16 @@
 use std::io::{self, Write};
 
 use super::{Formatter, json_string};
-use crate::response::Answer;
+use crate::response::QueryResponse;
 
 pub struct Ndjson;
 
 impl Formatter for Ndjson {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         let mut line = String::new();
-        for series in answer.results.iter().flat_map(|result| &result.series) {
-            let mut start = String::from("{");
-            let member = |text: &mut String, key: &str| {
+        for series in response.results.iter().flat_map(|result| &result.series) {
+            let mut prefix = String::from("{");
+            let push_key = |text: &mut String, key: &str| {
                 if text.len() > 1 {
                     text.push(',');
                 }
@@ -21,21 +21,21 @@ impl Formatter for Ndjson {
                 text.push(':');
             };
             if !series.name.is_empty() && !series.columns.iter().any(|column| column == "name") {
-                member(&mut start, "name");
-                json_string(&series.name, &mut start);
+                push_key(&mut prefix, "name");
+                json_string(&series.name, &mut prefix);
             }
             for (key, value) in series.sorted_tags() {
                 // A column takes precedence over a tag with the same name.
                 if !series.columns.iter().any(|column| column == key) {
-                    member(&mut start, key);
-                    json_string(value, &mut start);
+                    push_key(&mut prefix, key);
+                    json_string(value, &mut prefix);
                 }
             }
             for row in &series.values {
                 line.clear();
-                line.push_str(&start);
+                line.push_str(&prefix);
                 for (column, value) in series.columns.iter().zip(row) {
-                    member(&mut line, column);
+                    push_key(&mut line, column);
                     match value.as_str() {
                         Some(text) => json_string(text, &mut line),
                         None => line.push_str(&value.to_string()),
@@ -56,11 +56,11 @@ impl Formatter for Ndjson {
 #[cfg(test)]
 mod tests {
     use crate::format::Format;
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::tests::{CHUNKS, default_context, render};
 
     #[test]
     fn every_row_is_an_object() {
-        let text = shown(Format::Ndjson, plain_surroundings(), &CHUNKS);
+        let text = render(Format::Ndjson, default_context(), &CHUNKS);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], r#"{"name":"cpu","host":"a","time":1,"mean":1.5,"note":"x,y"}"#);
         assert_eq!(lines.len(), 4);

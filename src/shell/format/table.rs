@@ -8,10 +8,10 @@ use std::io::{self, Write};
 
 use unicode_width::UnicodeWidthStr;
 
-use super::escape::visible;
+use super::escape::escape_controls;
 use super::vertical::Vertical;
-use super::{Formatter, messages, widened, widened_row};
-use crate::response::{Answer, Series};
+use super::{Formatter, columns_with_tags, row_with_tags, write_messages};
+use crate::response::{QueryResponse, Series};
 
 /// Tables up to this width never switch to the vertical layout.
 const WIDTH_MIN: usize = 20;
@@ -22,39 +22,39 @@ const BLOCK_ROWS: usize = 1_000;
 pub struct Table {
     /// The terminal width in columns.
     width: Option<usize>,
-    lines: &'static Lines,
-    open: Option<Open>,
+    borders: &'static Borders,
+    current: Option<CurrentTable>,
     vertical: Vertical,
     rows: u64,
 }
 
 /// The table that is being written.
-struct Open {
+struct CurrentTable {
     name: String,
     columns: Vec<String>,
     widths: Vec<usize>,
     is_number: Vec<bool>,
-    has_head: bool,
+    has_header: bool,
     /// Rows that have not been written yet.
     block: Vec<Vec<String>>,
 }
 
 /// The characters that draw table borders.
-struct Lines {
+struct Borders {
     horizontal: &'static str,
     vertical: &'static str,
     cross: &'static str,
 }
 
-const BOX: Lines = Lines { horizontal: "─", vertical: "│", cross: "┼" };
-const ASCII: Lines = Lines { horizontal: "-", vertical: "|", cross: "+" };
+const BOX: Borders = Borders { horizontal: "─", vertical: "│", cross: "┼" };
+const ASCII: Borders = Borders { horizontal: "-", vertical: "|", cross: "+" };
 
 impl Table {
     pub fn new(width: Option<usize>, is_terminal: bool) -> Self {
         Self {
             width,
-            lines: if is_terminal { &BOX } else { &ASCII },
-            open: None,
+            borders: if is_terminal { &BOX } else { &ASCII },
+            current: None,
             vertical: Vertical::default(),
             rows: 0,
         }
@@ -62,9 +62,9 @@ impl Table {
 }
 
 impl Formatter for Table {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
-        messages(&answer, out)?;
-        answer
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+        write_messages(&response, out)?;
+        response
             .results
             .iter()
             .flat_map(|result| &result.series)
@@ -83,85 +83,87 @@ impl Formatter for Table {
 
 impl Table {
     fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
-        let (columns, tags) = widened(series);
-        let is_same = |open: &Open| open.name == series.name && open.columns == columns;
-        let mut open = match self.open.take() {
-            Some(open) if is_same(&open) => open,
+        let (columns, tags) = columns_with_tags(series);
+        let is_same = |table: &CurrentTable| table.name == series.name && table.columns == columns;
+        let mut table = match self.current.take() {
+            Some(table) if is_same(&table) => table,
             other => {
-                self.open = other;
+                self.current = other;
                 self.close(out)?;
-                Open {
+                CurrentTable {
                     name: series.name.clone(),
-                    widths: columns.iter().map(|column| visible(column).width()).collect(),
+                    widths: columns.iter().map(|column| escape_controls(column).width()).collect(),
                     is_number: vec![true; columns.len()],
                     columns,
-                    has_head: false,
+                    has_header: false,
                     block: Vec::new(),
                 }
             }
         };
         self.rows += series.values.len() as u64;
         for row in &series.values {
-            let row = widened_row(series, row, &tags);
-            for (at, cell) in row.iter().enumerate().take(open.widths.len()) {
-                open.widths[at] = open.widths[at].max(visible(cell).width());
-                open.is_number[at] &= cell.is_empty() || is_number(cell);
+            let row = row_with_tags(series, row, &tags);
+            for (at, cell) in row.iter().enumerate().take(table.widths.len()) {
+                table.widths[at] = table.widths[at].max(escape_controls(cell).width());
+                table.is_number[at] &= cell.is_empty() || is_number(cell);
             }
-            open.block.push(row);
-            if open.block.len() == BLOCK_ROWS {
-                self.block(&mut open, out)?;
+            table.block.push(row);
+            if table.block.len() == BLOCK_ROWS {
+                self.write_block(&mut table, out)?;
             }
         }
-        self.open = Some(open);
+        self.current = Some(table);
         Ok(())
     }
 
     /// Writes the remaining rows of the current table.
     fn close(&mut self, out: &mut dyn Write) -> io::Result<()> {
-        match self.open.take() {
-            Some(mut open) => self.block(&mut open, out),
+        match self.current.take() {
+            Some(mut table) => self.write_block(&mut table, out),
             None => Ok(()),
         }
     }
 
-    fn block(&mut self, open: &mut Open, out: &mut dyn Write) -> io::Result<()> {
-        let rows = std::mem::take(&mut open.block);
-        let total = open.widths.iter().sum::<usize>() + 3 * open.widths.len().saturating_sub(1) + 2;
+    fn write_block(&mut self, table: &mut CurrentTable, out: &mut dyn Write) -> io::Result<()> {
+        let rows = std::mem::take(&mut table.block);
+        let total = table.widths.iter().sum::<usize>() + 3 * table.widths.len().saturating_sub(1) + 2;
         if self.width.is_some_and(|width| total > width && total > WIDTH_MIN) {
-            return rows.iter().try_for_each(|row| self.vertical.row(&open.name, &open.columns, row, out));
+            return rows
+                .iter()
+                .try_for_each(|row| self.vertical.write_row(&table.name, &table.columns, row, out));
         }
-        if !open.has_head && !rows.is_empty() {
-            open.has_head = true;
-            self.head(open, out)?;
+        if !table.has_header && !rows.is_empty() {
+            table.has_header = true;
+            self.write_header(table, out)?;
         }
-        rows.iter().try_for_each(|row| self.line(open, row, out))
+        rows.iter().try_for_each(|row| self.write_row(table, row, out))
     }
 
-    fn head(&self, open: &Open, out: &mut dyn Write) -> io::Result<()> {
-        if !open.name.is_empty() {
-            writeln!(out, "{}", visible(&open.name))?;
+    fn write_header(&self, table: &CurrentTable, out: &mut dyn Write) -> io::Result<()> {
+        if !table.name.is_empty() {
+            writeln!(out, "{}", escape_controls(&table.name))?;
         }
-        self.line(open, &open.columns, out)?;
+        self.write_row(table, &table.columns, out)?;
         let dashes: Vec<String> =
-            open.widths.iter().map(|width| self.lines.horizontal.repeat(width + 2)).collect();
-        writeln!(out, "{}", dashes.join(self.lines.cross))
+            table.widths.iter().map(|width| self.borders.horizontal.repeat(width + 2)).collect();
+        writeln!(out, "{}", dashes.join(self.borders.cross))
     }
 
-    fn line(&self, open: &Open, cells: &[String], out: &mut dyn Write) -> io::Result<()> {
+    fn write_row(&self, table: &CurrentTable, cells: &[String], out: &mut dyn Write) -> io::Result<()> {
         let mut text = String::new();
-        for (at, cell) in cells.iter().enumerate().take(open.widths.len()) {
-            let cell = visible(cell);
-            let blanks = " ".repeat(open.widths[at].saturating_sub(cell.width()));
+        for (at, cell) in cells.iter().enumerate().take(table.widths.len()) {
+            let cell = escape_controls(cell);
+            let padding = " ".repeat(table.widths[at].saturating_sub(cell.width()));
             if at > 0 {
-                text.push_str(self.lines.vertical);
+                text.push_str(self.borders.vertical);
             }
             text.push(' ');
-            if open.is_number[at] {
-                text.push_str(&blanks);
+            if table.is_number[at] {
+                text.push_str(&padding);
                 text.push_str(&cell);
             } else {
                 text.push_str(&cell);
-                text.push_str(&blanks);
+                text.push_str(&padding);
             }
             text.push(' ');
         }
@@ -175,13 +177,13 @@ fn is_number(cell: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
-    use crate::format::{Format, Surroundings};
+    use crate::format::tests::{CHUNKS, default_context, render};
+    use crate::format::{Format, FormatContext};
 
     #[test]
-    fn numbers_stand_to_the_right_and_tags_are_columns() {
+    fn numbers_align_right_and_tags_become_columns() {
         assert_eq!(
-            shown(Format::Table, plain_surroundings(), &CHUNKS[..1]),
+            render(Format::Table, default_context(), &CHUNKS[..1]),
             "cpu\n time | host | mean | note\n------+------+------+-----------\n    \
              1 | a    |  1.5 | x,y\n    2 | a    |      | tab\\there\n    \
              1 | b    |   20 | <\"q\">\n(3 rows)\n"
@@ -189,9 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_wide_is_shown_vertically() {
-        let narrow = Surroundings { width: Some(30), is_terminal: true, ..plain_surroundings() };
-        let text = shown(Format::Table, narrow, &CHUNKS[..1]);
+    fn wide_rows_are_shown_vertically() {
+        let narrow = FormatContext { width: Some(30), is_terminal: true, ..default_context() };
+        let text = render(Format::Table, narrow, &CHUNKS[..1]);
         assert!(text.starts_with("-[ 1 ]- cpu\ntime | 1\n"), "{text}");
         assert!(text.ends_with("(3 rows)\n"));
     }

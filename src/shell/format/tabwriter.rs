@@ -96,11 +96,11 @@ fn write_lines(lines: &[Vec<Cell>], widths: &[usize], out: &mut dyn Write) -> io
     for line in lines {
         for (at, cell) in line.iter().enumerate() {
             out.write_all(cell.text.as_bytes())?;
-            let blanks = match widths.get(at) {
+            let padding = match widths.get(at) {
                 Some(width) => width - cell.width,
                 None => usize::from(at >= COLUMNS_MAX && at + 1 < line.len()),
             };
-            write!(out, "{:blanks$}", "")?;
+            write!(out, "{:padding$}", "")?;
         }
         out.write_all(b"\n")?;
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_aligned_on_their_own() {
+    fn blocks_are_aligned_independently() {
         check("a\tb\tc\naaa\tbbbb\tc\n\nx\ty\n", "a   b    c\naaa bbbb c\n\nx y\n");
         check("time\tv\n----\t-\n1\t\n22222\t3\n", "time  v\n----  -\n1     \n22222 3\n");
         check("a\t\tb\n", "a  b\n");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_ends_where_a_line_has_no_cell_for_it() {
+    fn column_block_ends_at_a_shorter_line() {
         check("a\tb\tc\na\tb\nlonger\tb\tc\n", "a      b c\na      b\nlonger b c\n");
     }
 

@@ -4,9 +4,9 @@ use std::io::{self, Write};
 
 use unicode_width::UnicodeWidthStr;
 
-use super::escape::visible;
-use super::{Formatter, messages, widened, widened_row};
-use crate::response::{Answer, Series};
+use super::escape::escape_controls;
+use super::{Formatter, columns_with_tags, row_with_tags, write_messages};
+use crate::response::{QueryResponse, Series};
 
 #[derive(Default)]
 pub struct Vertical {
@@ -14,9 +14,9 @@ pub struct Vertical {
 }
 
 impl Formatter for Vertical {
-    fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()> {
-        messages(&answer, out)?;
-        answer
+    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
+        write_messages(&response, out)?;
+        response
             .results
             .iter()
             .flat_map(|result| &result.series)
@@ -30,15 +30,14 @@ impl Formatter for Vertical {
 
 impl Vertical {
     fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
-        let (columns, tags) = widened(series);
-        series
-            .values
-            .iter()
-            .try_for_each(|row| self.row(&series.name, &columns, &widened_row(series, row, &tags), out))
+        let (columns, tags) = columns_with_tags(series);
+        series.values.iter().try_for_each(|row| {
+            self.write_row(&series.name, &columns, &row_with_tags(series, row, &tags), out)
+        })
     }
 
     /// Writes a row under a title that shows its number and measurement.
-    pub fn row(
+    pub fn write_row(
         &mut self,
         name: &str,
         columns: &[String],
@@ -46,12 +45,12 @@ impl Vertical {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         self.rows += 1;
-        let title = format!("-[ {} ]- {}", self.rows, visible(name));
+        let title = format!("-[ {} ]- {}", self.rows, escape_controls(name));
         writeln!(out, "{}", title.trim_end())?;
-        let columns: Vec<_> = columns.iter().map(|column| visible(column)).collect();
-        let widest = columns.iter().map(|column| column.width()).max().unwrap_or_default();
+        let columns: Vec<_> = columns.iter().map(|column| escape_controls(column)).collect();
+        let width = columns.iter().map(|column| column.width()).max().unwrap_or_default();
         for (column, cell) in columns.iter().zip(cells) {
-            let line = format!("{column}{:1$} | {2}", "", widest - column.width(), visible(cell));
+            let line = format!("{column}{:1$} | {2}", "", width - column.width(), escape_controls(cell));
             writeln!(out, "{}", line.trim_end())?;
         }
         Ok(())
@@ -61,11 +60,11 @@ impl Vertical {
 #[cfg(test)]
 mod tests {
     use crate::format::Format;
-    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::tests::{CHUNKS, default_context, render};
 
     #[test]
-    fn a_line_per_value() {
-        let text = shown(Format::Vertical, plain_surroundings(), &CHUNKS);
+    fn each_value_is_on_its_own_line() {
+        let text = render(Format::Vertical, default_context(), &CHUNKS);
         assert!(text.starts_with(
             "-[ 1 ]- cpu\ntime | 1\nhost | a\nmean | 1.5\nnote | x,y\n-[ 2 ]- cpu\ntime | 2\nhost | a\n\
              mean |\n"

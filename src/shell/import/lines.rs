@@ -8,40 +8,40 @@ use std::io;
 
 use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::{
-    BYTE_ORDER_MARK, Flow, LineEnd, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step,
-    ends_surely,
+    BYTE_ORDER_MARK, Flow, LineEndScanner, Options, Parser, Point, Precision, Rejection, Scratch, Sink, Step,
+    is_definite_line_end,
 };
 
 use super::source::Source;
 
 /// A string field longer than this is treated as unterminated.
-const TEXT_BYTES_MAX: usize = 4 << 20;
+const STRING_BYTES_MAX: usize = 4 << 20;
 
 /// Whether a line can safely share a batch with the lines after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum LineKind {
     /// The line, valid or not, does not affect how the next one is parsed.
-    Line,
+    Terminated,
     /// The line has an open quote or a trailing backslash, so no line may follow it in a request.
-    Open,
+    Unterminated,
 }
 
 pub struct Lines {
     source: Source,
     /// Lines read from the source, with their terminators. Bytes from `start` on are not yet consumed.
-    read: Vec<u8>,
+    buffer: Vec<u8>,
     start: usize,
-    is_over: bool,
+    is_eof: bool,
 }
 
 impl Lines {
     pub fn new(source: Source) -> Self {
-        Self { source, read: Vec::new(), start: 0, is_over: false }
+        Self { source, buffer: Vec::new(), start: 0, is_eof: false }
     }
 
     /// Returns the offset in the decoded text of the end of the last line returned.
     pub fn offset(&self) -> u64 {
-        self.source.offset - self.ahead().len() as u64
+        self.source.offset - self.pending().len() as u64
     }
 
     pub fn source(&self) -> &Source {
@@ -49,76 +49,76 @@ impl Lines {
     }
 
     /// Reads the next line, including its terminator, into `line`. Returns `None` at the end of the file.
-    pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<Option<Kind>> {
+    pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<Option<LineKind>> {
         line.clear();
-        if self.ahead().is_empty() && !self.read_on()? {
+        if self.pending().is_empty() && !self.read_more()? {
             return Ok(None);
         }
         // Concatenated files may each start with a byte order mark, often before a heading.
-        while self.ahead().starts_with(BYTE_ORDER_MARK) {
+        while self.pending().starts_with(BYTE_ORDER_MARK) {
             self.start += BYTE_ORDER_MARK.len();
         }
-        let first = self.first_end();
-        if matches!(self.ahead()[..first].trim_ascii_start().first(), None | Some(b'#')) {
-            self.give(first, line);
-            return Ok(Some(Kind::Line));
+        let first = self.first_line_end();
+        if matches!(self.pending()[..first].trim_ascii_start().first(), None | Some(b'#')) {
+            self.consume(first, line);
+            return Ok(Some(LineKind::Terminated));
         }
         let (end, kind) = match self.end_of_line()? {
-            Some(end) if end == first || is_point(&self.ahead()[..end]) => (end, Kind::Line),
-            _ => (first, Kind::Open),
+            Some(end) if end == first || is_point(&self.pending()[..end]) => (end, LineKind::Terminated),
+            _ => (first, LineKind::Unterminated),
         };
-        self.give(end, line);
+        self.consume(end, line);
         Ok(Some(kind))
     }
 
     /// Returns the end of the next logical line, reading more input as needed, or `None` if the line is
     /// unterminated.
     fn end_of_line(&mut self) -> io::Result<Option<usize>> {
-        let (mut scan, mut at) = (LineEnd::default(), 0);
+        let (mut scan, mut at) = (LineEndScanner::default(), 0);
         loop {
-            let ahead = self.ahead();
-            let end = scan.find(ahead, at);
-            if end + 1 < ahead.len() || ends_surely(ahead, end) {
+            let pending = self.pending();
+            let end = scan.find(pending, at);
+            if end + 1 < pending.len() || is_definite_line_end(pending, end) {
                 return Ok(Some(end + 1));
             }
-            at = ahead.len();
-            if at > TEXT_BYTES_MAX || !self.read_on()? {
+            at = pending.len();
+            if at > STRING_BYTES_MAX || !self.read_more()? {
                 // The last line needs no newline, because there is no later line that it could consume.
-                let is_whole = self.is_over && !scan.is_quoted();
-                return Ok(is_whole.then_some(at));
+                let is_complete = self.is_eof && !scan.is_quoted();
+                return Ok(is_complete.then_some(at));
             }
-            if scan.is_quoted() && !may_close(&self.ahead()[at..]) {
+            if scan.is_quoted() && !may_close_string(&self.pending()[at..]) {
                 return Ok(None);
             }
         }
     }
 
-    fn ahead(&self) -> &[u8] {
-        &self.read[self.start..]
+    fn pending(&self) -> &[u8] {
+        &self.buffer[self.start..]
     }
 
-    fn first_end(&self) -> usize {
-        let ahead = self.ahead();
-        memchr::memchr(b'\n', ahead).map_or(ahead.len(), |newline| newline + 1)
+    fn first_line_end(&self) -> usize {
+        let pending = self.pending();
+        memchr::memchr(b'\n', pending).map_or(pending.len(), |newline| newline + 1)
     }
 
-    fn give(&mut self, end: usize, line: &mut Vec<u8>) {
-        line.extend_from_slice(&self.ahead()[..end]);
+    fn consume(&mut self, end: usize, line: &mut Vec<u8>) {
+        line.extend_from_slice(&self.pending()[..end]);
         self.start += end;
     }
 
     /// Buffers one more physical line. Returns `false` at the end of the file.
-    fn read_on(&mut self) -> io::Result<bool> {
-        if 2 * self.start >= self.read.len() {
-            self.read.drain(..std::mem::take(&mut self.start));
+    fn read_more(&mut self) -> io::Result<bool> {
+        if 2 * self.start >= self.buffer.len() {
+            self.buffer.drain(..std::mem::take(&mut self.start));
         }
-        self.is_over |= !self.source.read_line(&mut self.read)?;
-        Ok(!self.is_over)
+        self.is_eof |= !self.source.read_line(&mut self.buffer)?;
+        Ok(!self.is_eof)
     }
 }
 
 /// Returns `false` if the first unescaped quote cannot close a string field because no delimiter follows it.
-fn may_close(line: &[u8]) -> bool {
+fn may_close_string(line: &[u8]) -> bool {
     let mut at = 0;
     while let Some(found) = memchr::memchr2(b'"', b'\\', &line[at..]) {
         at += found;
@@ -163,7 +163,7 @@ fn check_point(line: &[u8]) -> Result<(), String> {
             self.0 = self.0.max(point.line + 1);
             Flow::Continue
         }
-        fn refuse(&mut self, line: u32, _: &Refusal<'_>) {
+        fn reject(&mut self, line: u32, _: &Rejection<'_>) {
             self.0 = self.0.max(line + 1);
         }
     }
@@ -184,22 +184,22 @@ mod tests {
     use super::*;
 
     fn check(text: &str, want: &[&str]) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, text).unwrap();
         let mut lines = Lines::new(Source::open(&path, false).unwrap());
         let (mut line, mut all, mut offset) = (Vec::new(), Vec::new(), 0);
         while let Some(kind) = lines.next(&mut line).unwrap() {
             offset += line.len() as u64;
             assert_eq!(lines.offset(), offset, "{text:?}");
-            let mark = if kind == Kind::Open { "open: " } else { "" };
-            all.push(format!("{mark}{}", String::from_utf8_lossy(&line)));
+            let prefix = if kind == LineKind::Unterminated { "open: " } else { "" };
+            all.push(format!("{prefix}{}", String::from_utf8_lossy(&line)));
         }
         assert_eq!(all, want, "{text:?}");
     }
 
     #[test]
-    fn a_text_goes_on_over_blank_lines_comments_and_line_ends_of_windows() {
+    fn string_field_spans_blank_lines_comments_and_crlf() {
         let text = "log s=\"one\n\n# two\r\nthree\",n=1i 1\n";
         check(&format!("{text}# it's \"open\n\nm v=1 2"), &[text, "# it's \"open\n", "\n", "m v=1 2"]);
         check("m,t=a\\\nb v=1 1\nm v=2 2\n", &["m,t=a\\\nb v=1 1\n", "m v=2 2\n"]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quote_that_is_never_closed_costs_its_own_line() {
+    fn unterminated_quote_affects_only_its_own_line() {
         let bad = "log s=\"never closed 1\n";
         for next in ["m v=1 2\n", "log s=\"next\" 2\n", "log s=\" x\",t=\"y\" 2\n", "log s=\"a\nb\" 2\n"] {
             check(&format!("{bad}{next}m v=3 3\n"), &[&format!("open: {bad}"), next, "m v=3 3\n"]);
@@ -221,12 +221,12 @@ mod tests {
         let line = "log s=\"it\\\"s open 1\n";
         let started = std::time::Instant::now();
         let text = line.repeat(20_000);
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, text).unwrap();
         let mut lines = Lines::new(Source::open(&path, false).unwrap());
         let (mut line, mut count) = (Vec::new(), 0);
-        while lines.next(&mut line).unwrap() == Some(Kind::Open) {
+        while lines.next(&mut line).unwrap() == Some(LineKind::Unterminated) {
             count += 1;
         }
         assert_eq!(count, 20_000);

@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use tidemark_influxql::{Parameters, parse_query};
 
-use super::connection::{Connection, Failure, WriteTo};
+use super::connection::{Connection, RequestError, WriteTarget};
 use super::flags::Flags;
 use super::interrupt::Interrupt;
 use super::session::Session;
 use super::{progress, statement, text};
 use heading::Heading;
-use lines::{Kind, Lines};
+use lines::{LineKind, Lines};
 use rejects::Rejects;
 use resume::Position;
 use source::Source;
@@ -43,9 +43,9 @@ const BATCH_BYTES: usize = 8 << 20;
 /// Number of lines between status messages, as in `influx`.
 const STATUS_LINES: u64 = 100_000;
 /// Maximum number of attempts per batch while the server is overloaded or unreachable.
-const TRIES_MAX: u32 = 12;
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const ATTEMPTS_MAX: u32 = 12;
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 type Result<T = ()> = std::result::Result<T, String>;
 
@@ -53,7 +53,7 @@ type Result<T = ()> = std::result::Result<T, String>;
 struct Import<'a> {
     connection: &'a Connection,
     interrupt: &'a Interrupt,
-    to: WriteTo,
+    target: WriteTarget,
     points_per_second: u64,
     rejects: Option<Rejects>,
     /// The progress that the server has acknowledged.
@@ -108,17 +108,20 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     if flags.resume && is_stdin {
         return Err("cannot use -resume when importing from standard input".to_owned());
     }
-    let identity =
-        if is_stdin { None } else { Some(resume::identity(path).map_err(|error| named(path, &error))?) };
-    let resume_path = identity.as_ref().map(|_| resume::path_beside(path));
+    let identity = if is_stdin {
+        None
+    } else {
+        Some(resume::identity(path).map_err(|error| format_path_error(path, &error))?)
+    };
+    let resume_path = identity.as_ref().map(|_| resume::path_for(path));
     let mut position = match (&resume_path, &identity) {
         (Some(resume_path), Some(identity)) if flags.resume => resume::load(resume_path, identity)?,
         _ => Position::default(),
     };
     position.identity = identity.unwrap_or_default();
-    let mut source = Source::open(path, flags.compressed).map_err(|error| named(path, &error))?;
+    let mut source = Source::open(path, flags.compressed).map_err(|error| format_path_error(path, &error))?;
     if position.offset > 0 {
-        source.skip_to(position.offset).map_err(|error| named(path, &error))?;
+        source.skip_to(position.offset).map_err(|error| format_path_error(path, &error))?;
         log(&mut io::stdout(), &format!("Resuming after {} lines", position.lines));
     }
     let rejects = match flags.rejects.as_str() {
@@ -131,11 +134,11 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
                 .map_err(|error| format!("{name}: {error}"))?,
         ),
     };
-    let is_shown = io::stderr().is_terminal();
+    let show_progress = io::stderr().is_terminal();
     let mut import = Import {
         connection: &session.connection,
         interrupt: &session.interrupt,
-        to: WriteTo {
+        target: WriteTarget {
             database: match position.database.as_str() {
                 "" => session.settings.database.clone(),
                 database => database.to_owned(),
@@ -155,11 +158,11 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
         is_raw: flags.raw,
         started: Instant::now(),
         last_write: Instant::now(),
-        bar: is_shown.then(|| progress::import_bar(source.total)),
+        bar: show_progress.then(|| progress::import_bar(source.total)),
         points_saved: 0,
     };
-    let done = import.all(&mut Lines::new(source), flags.resume);
-    import.end(done, flags.resume)
+    let result = import.process_lines(&mut Lines::new(source), flags.resume);
+    import.finish(result, flags.resume)
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -170,7 +173,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     inode(one).is_some_and(|one| Some(one) == inode(other))
 }
 
-fn named(path: &Path, error: &io::Error) -> String {
+fn format_path_error(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => format!("open {}: no such file or directory", path.display()),
         _ => format!("{}: {error}", path.display()),
@@ -178,67 +181,68 @@ fn named(path: &Path, error: &io::Error) -> String {
 }
 
 impl Import<'_> {
-    fn all(&mut self, lines: &mut Lines, is_resumable: bool) -> Result {
-        let reading = |error: io::Error| format!("failed to read the import file: {error}");
+    fn process_lines(&mut self, lines: &mut Lines, is_resumable: bool) -> Result {
+        let read_error = |error: io::Error| format!("failed to read the import file: {error}");
         let mut line = Vec::new();
         loop {
-            let Some(kind) = lines.next(&mut line).map_err(reading)? else { return self.write_batch() };
+            let Some(kind) = lines.next(&mut line).map_err(read_error)? else { return self.write_batch() };
             if self.interrupt.is_set() {
                 return Err("interrupted".to_owned());
             }
-            if let Some(trouble) = self.trouble(&line) {
+            if let Some(error) = self.encoding_error(&line) {
                 self.write_batch()?;
-                return Err(trouble);
+                return Err(error);
             }
-            if let Some(heading) = Heading::of(&line) {
+            if let Some(heading) = Heading::parse(&line) {
                 // Flush first, because the buffered lines belong to the previous heading.
                 self.write_batch()?;
-                self.follow(heading);
+                self.apply_heading(heading);
             } else if !matches!(line.trim_ascii_start().first(), None | Some(b'#')) {
-                match self.position.is_dml || self.begins_lines(&line)? {
+                match self.position.is_dml || self.detect_line_protocol(&line)? {
                     true => self.add(&line, kind)?,
-                    false => self.definition(&line)?,
+                    false => self.run_statements(&line)?,
                 }
             }
             let newlines = line.strip_suffix(b"\n").unwrap_or(&line).iter().filter(|byte| **byte == b'\n');
             self.position.lines += 1 + newlines.count() as u64;
             if self.batch.ends.len() >= BATCH_LINES || self.batch.bytes.len() >= BATCH_BYTES {
                 self.write_batch()?;
-                self.status();
+                self.log_status();
             }
             if self.batch.ends.is_empty() {
-                self.acknowledged(lines, is_resumable)?;
+                self.checkpoint(lines, is_resumable)?;
             }
         }
     }
 
     /// Returns an error message if the line has an unsupported encoding or line terminator.
-    fn trouble(&self, line: &[u8]) -> Option<String> {
+    fn encoding_error(&self, line: &[u8]) -> Option<String> {
         if !self.is_raw && std::str::from_utf8(line).is_err() {
-            let told = text::not_utf8(self.position.lines + 1, line);
-            return Some(format!("{told}, or use -raw to import the bytes unchanged"));
+            let message = text::invalid_utf8_message(self.position.lines + 1, line);
+            return Some(format!("{message}, or use -raw to import the bytes unchanged"));
         }
-        let is_joined = !self.position.is_dml && line.trim_ascii().contains(&b'\r') && !lines::is_point(line);
-        is_joined.then(|| "the file uses CR line endings; convert it with `tr '\\r' '\\n'`".to_owned())
+        let has_bare_cr =
+            !self.position.is_dml && line.trim_ascii().contains(&b'\r') && !lines::is_point(line);
+        has_bare_cr.then(|| "the file uses CR line endings; convert it with `tr '\\r' '\\n'`".to_owned())
     }
 
-    fn follow(&mut self, heading: Heading) {
-        self.position.is_dml = !matches!(heading, Heading::Definitions);
+    fn apply_heading(&mut self, heading: Heading) {
+        self.position.is_dml = !matches!(heading, Heading::Ddl);
         match heading {
-            Heading::Definitions => self.has_statements = true,
-            Heading::Lines => {}
-            Heading::Database(name) => self.to.database = name,
-            Heading::Policy(name) => self.to.retention_policy = name,
+            Heading::Ddl => self.has_statements = true,
+            Heading::Dml => {}
+            Heading::Database(name) => self.target.database = name,
+            Heading::Policy(name) => self.target.retention_policy = name,
         }
     }
 
     /// Switches to the DML section and returns `true` if a line where a statement is expected is line
     /// protocol, as in a file without headings.
-    fn begins_lines(&mut self, line: &[u8]) -> Result<bool> {
+    fn detect_line_protocol(&mut self, line: &[u8]) -> Result<bool> {
         if parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok() || !lines::is_point(line) {
             return Ok(false);
         }
-        if self.to.database.is_empty() {
+        if self.target.database.is_empty() {
             return Err(format!(
                 "line {} is line protocol, but no database is selected: use -database, or add `# \
                  DML` and `# CONTEXT-DATABASE: name` above it",
@@ -249,8 +253,8 @@ impl Import<'_> {
         Ok(true)
     }
 
-    fn add(&mut self, line: &[u8], kind: Kind) -> Result {
-        if kind == Kind::Line {
+    fn add(&mut self, line: &[u8], kind: LineKind) -> Result {
+        if kind == LineKind::Terminated {
             self.batch.add(line);
             return Ok(());
         }
@@ -261,15 +265,15 @@ impl Import<'_> {
     }
 
     /// Records that the server has acknowledged every line read so far.
-    fn acknowledged(&mut self, lines: &Lines, is_resumable: bool) -> Result {
+    fn checkpoint(&mut self, lines: &Lines, is_resumable: bool) -> Result {
         self.position.offset = lines.offset();
         self.position.acknowledged_lines = self.position.lines;
-        self.position.database.clone_from(&self.to.database);
-        self.position.retention_policy.clone_from(&self.to.retention_policy);
+        self.position.database.clone_from(&self.target.database);
+        self.position.retention_policy.clone_from(&self.target.retention_policy);
         if let Some(bar) = &self.bar {
             bar.set_position(lines.source().read_bytes());
-            let here = self.position.inserted - self.inserted_before;
-            bar.set_message(progress::import_message(here, self.started.elapsed()));
+            let inserted = self.position.inserted - self.inserted_before;
+            bar.set_message(progress::import_message(inserted, self.started.elapsed()));
         }
         // Save only after a batch, not after every comment line.
         let points = self.position.inserted + self.position.failed;
@@ -282,14 +286,14 @@ impl Import<'_> {
 
     fn save(&self) -> Result {
         match &self.resume_path {
-            Some(path) => resume::save(path, &self.position).map_err(|error| named(path, &error)),
+            Some(path) => resume::save(path, &self.position).map_err(|error| format_path_error(path, &error)),
             None => Ok(()),
         }
     }
 
     /// Runs a line of statements. Fails if the file's first line of content is not valid InfluxQL, because
     /// the file is then in an unsupported format.
-    fn definition(&mut self, line: &[u8]) -> Result {
+    fn run_statements(&mut self, line: &[u8]) -> Result {
         let (number, text) = (self.position.lines + 1, String::from_utf8_lossy(line));
         if !self.has_statements && parse_query(&text, &Parameters::new()).is_err() {
             return Err(format!("line {number} {}", lines::explain_unknown_format(line)));
@@ -306,7 +310,7 @@ impl Import<'_> {
     fn report(&mut self, line: u64, outcome: Outcome) {
         match outcome {
             Outcome::Done => {}
-            Outcome::Kept(note) => self.warn(&format!("note: line {line}: {note}")),
+            Outcome::Skipped(note) => self.warn(&format!("note: line {line}: {note}")),
             Outcome::Failed(error) => {
                 self.position.failed_commands += 1;
                 self.warn(&format!("error: line {line}: {error}"));
@@ -325,7 +329,7 @@ impl Import<'_> {
         self.last_write = Instant::now();
         match written? {
             None => self.position.inserted += lines,
-            Some(reason) if self.rejects.is_some() => self.look_for_rejects(&batch, reason)?,
+            Some(reason) if self.rejects.is_some() => self.bisect_rejected_batch(&batch, reason)?,
             Some(reason) => {
                 self.warn(&format!("error writing batch:  {reason}"));
                 self.warn(String::from_utf8_lossy(&batch.bytes).trim_end());
@@ -338,52 +342,54 @@ impl Import<'_> {
     /// Writes lines, retrying while the server is overloaded or unreachable. Returns the server's error
     /// message if it rejects them.
     fn write(&self, lines: &[u8]) -> Result<Option<String>> {
-        let mut pause = PAUSE_MIN;
-        let mut tries = 0;
+        let mut backoff = BACKOFF_MIN;
+        let mut attempts = 0;
         loop {
-            let failure = match self.connection.write(&self.to, lines) {
+            let failure = match self.connection.write(&self.target, lines) {
                 Ok(()) => return Ok(None),
                 Err(failure) => failure,
             };
-            tries += 1;
+            attempts += 1;
             let wait = match &failure {
-                Failure::Interrupted => return Err(failure.to_string()),
-                Failure::Unreachable(_) => pause,
-                Failure::Refused { status: 429 | 502.., retry_after, .. } => retry_after.unwrap_or(pause),
-                Failure::Refused { message, .. } => return Ok(Some(message.clone())),
+                RequestError::Interrupted => return Err(failure.to_string()),
+                RequestError::Unreachable(_) => backoff,
+                RequestError::Rejected { status: 429 | 502.., retry_after, .. } => {
+                    retry_after.unwrap_or(backoff)
+                }
+                RequestError::Rejected { message, .. } => return Ok(Some(message.clone())),
             };
-            if tries >= TRIES_MAX {
-                return Err(format!("write failed after {tries} attempts: {failure}"));
+            if attempts >= ATTEMPTS_MAX {
+                return Err(format!("write failed after {attempts} attempts: {failure}"));
             }
-            self.wait(wait.min(PAUSE_MAX))?;
-            pause = (pause * 2).min(PAUSE_MAX);
+            self.wait(wait.min(BACKOFF_MAX))?;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Bisects a rejected batch to find the bad lines, writing the valid ones in the process.
-    fn look_for_rejects(&mut self, batch: &Batch, reason: String) -> Result {
+    fn bisect_rejected_batch(&mut self, batch: &Batch, reason: String) -> Result {
         let lines = batch.lines();
-        let mut open = vec![(lines.as_slice(), reason)];
-        while let Some((lines, reason)) = open.pop() {
+        let mut pending = vec![(lines.as_slice(), reason)];
+        while let Some((lines, reason)) = pending.pop() {
             if let [line] = lines {
                 self.position.failed += 1;
                 if let Some(rejects) = &mut self.rejects {
                     rejects
-                        .add(&self.to, line, &reason)
+                        .add(&self.target, line, &reason)
                         .map_err(|error| format!("failed to write the rejects file: {error}"))?;
                 }
                 continue;
             }
             let (first, second) = lines.split_at(lines.len() / 2);
             // Write the first half first, so that points with equal timestamps stay in order.
-            let mut refused = Vec::new();
+            let mut rejected = Vec::new();
             for half in [first, second] {
                 match self.write(&half.concat())? {
                     None => self.position.inserted += half.len() as u64,
-                    Some(reason) => refused.push((half, reason)),
+                    Some(reason) => rejected.push((half, reason)),
                 }
             }
-            open.extend(refused.into_iter().rev());
+            pending.extend(rejected.into_iter().rev());
         }
         Ok(())
     }
@@ -393,22 +399,23 @@ impl Import<'_> {
         if self.points_per_second == 0 {
             return Ok(());
         }
-        let share = Duration::from_secs_f64(self.batch.ends.len() as f64 / self.points_per_second as f64);
-        self.wait(share.saturating_sub(self.last_write.elapsed()))
+        let batch_interval =
+            Duration::from_secs_f64(self.batch.ends.len() as f64 / self.points_per_second as f64);
+        self.wait(batch_interval.saturating_sub(self.last_write.elapsed()))
     }
 
-    fn wait(&self, pause: Duration) -> Result {
+    fn wait(&self, duration: Duration) -> Result {
         let started = Instant::now();
-        while started.elapsed() < pause {
+        while started.elapsed() < duration {
             if self.interrupt.is_set() {
                 return Err("interrupted".to_owned());
             }
-            std::thread::sleep((pause - started.elapsed().min(pause)).min(Duration::from_millis(50)));
+            std::thread::sleep((duration - started.elapsed().min(duration)).min(Duration::from_millis(50)));
         }
         Ok(())
     }
 
-    fn status(&self) {
+    fn log_status(&self) {
         let processed = self.position.inserted + self.position.failed;
         if processed > 0 && processed.is_multiple_of(STATUS_LINES) && self.bar.is_none() {
             let elapsed = self.started.elapsed();
@@ -430,7 +437,7 @@ impl Import<'_> {
     }
 
     /// Prints the summary. If the import stopped early, saves the position and explains how to resume.
-    fn end(mut self, done: Result, is_resumable: bool) -> Result {
+    fn finish(mut self, result: Result, is_resumable: bool) -> Result {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();
         }
@@ -444,7 +451,7 @@ impl Import<'_> {
             log(&mut stdout, &format!("Processed {} inserts", position.inserted));
             log(&mut stdout, &format!("Failed {} inserts", position.failed));
         }
-        match done {
+        match result {
             Ok(()) => {
                 if let Some(path) = self.resume_path.as_ref().filter(|_| is_resumable) {
                     let _ = std::fs::remove_file(path);
@@ -464,8 +471,9 @@ impl Import<'_> {
                 if self.resume_path.is_none() || position.offset == 0 {
                     return Err(error);
                 }
-                self.save()
-                    .map_err(|unsaved| format!("{error}; failed to save the resume position: {unsaved}"))?;
+                self.save().map_err(|save_error| {
+                    format!("{error}; failed to save the resume position: {save_error}")
+                })?;
                 Err(format!(
                     "{error}; rerun the command with -resume to continue after line {}",
                     position.acknowledged_lines

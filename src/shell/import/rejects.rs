@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use crate::connection::WriteTo;
+use crate::connection::WriteTarget;
 use crate::output_file::OutputKind;
 
 pub struct Rejects {
@@ -16,16 +16,16 @@ pub struct Rejects {
 
 impl Rejects {
     /// Opens the file. Appends if the import is being resumed, and truncates otherwise.
-    pub fn open(path: &Path, is_continued: bool) -> io::Result<Self> {
-        let file = match is_continued {
+    pub fn open(path: &Path, is_resumed: bool) -> io::Result<Self> {
+        let file = match is_resumed {
             true => OutputKind::Rejects.append(path)?,
             false => OutputKind::Rejects.create(path)?,
         };
         Ok(Self { file: BufWriter::new(file), context: None })
     }
 
-    pub fn add(&mut self, to: &WriteTo, line: &[u8], reason: &str) -> io::Result<()> {
-        let context = (to.database.clone(), to.retention_policy.clone());
+    pub fn add(&mut self, target: &WriteTarget, line: &[u8], reason: &str) -> io::Result<()> {
+        let context = (target.database.clone(), target.retention_policy.clone());
         if self.context.as_ref() != Some(&context) {
             writeln!(
                 self.file,
@@ -56,12 +56,12 @@ mod tests {
 
     #[test]
     fn rejects_can_be_imported_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("rejects");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rejects");
         let mut rejects = Rejects::open(&path, false).unwrap();
-        let to = WriteTo { database: "d".into(), ..WriteTo::default() };
-        rejects.add(&to, b"m v=\n", "bad\nvery").unwrap();
-        rejects.add(&to, b"m v=,", "bad").unwrap();
+        let target = WriteTarget { database: "d".into(), ..WriteTarget::default() };
+        rejects.add(&target, b"m v=\n", "bad\nvery").unwrap();
+        rejects.add(&target, b"m v=,", "bad").unwrap();
         drop(rejects);
         assert_eq!(
             std::fs::read_to_string(path).unwrap(),

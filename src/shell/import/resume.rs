@@ -44,7 +44,7 @@ pub fn identity(path: &Path) -> io::Result<Identity> {
 }
 
 /// Returns the path of the resume file, `FILE.resume`.
-pub fn path_beside(path: &Path) -> PathBuf {
+pub fn path_for(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".resume");
     PathBuf::from(name)
@@ -77,10 +77,10 @@ pub fn save(path: &Path, position: &Position) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let new = path.with_added_extension(format!("{:016x}", RandomState::new().hash_one(0)));
-    let mut file = File::create_new(&new)?;
-    let saved = file.write_all(&serde_json::to_vec(position)?).and_then(|()| fs::rename(&new, path));
-    saved.inspect_err(|_| _ = fs::remove_file(&new))
+    let temp_path = path.with_added_extension(format!("{:016x}", RandomState::new().hash_one(0)));
+    let mut file = File::create_new(&temp_path)?;
+    let saved = file.write_all(&serde_json::to_vec(position)?).and_then(|()| fs::rename(&temp_path, path));
+    saved.inspect_err(|_| _ = fs::remove_file(&temp_path))
 }
 
 #[cfg(test)]
@@ -88,15 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_is_for_one_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("data");
+    fn position_is_rejected_if_the_input_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("data");
         fs::write(&file, "x").unwrap();
-        let path = path_beside(&file);
-        let known = identity(&file).unwrap();
-        assert_eq!(load(&path, &known), Ok(Position::default()));
+        let path = path_for(&file);
+        let original = identity(&file).unwrap();
+        assert_eq!(load(&path, &original), Ok(Position::default()));
         let position = Position {
-            identity: known.clone(),
+            identity: original.clone(),
             offset: 7,
             lines: 3,
             acknowledged_lines: 3,
@@ -104,10 +104,10 @@ mod tests {
             ..Position::default()
         };
         save(&path, &position).unwrap();
-        assert_eq!(load(&path, &known), Ok(position));
+        assert_eq!(load(&path, &original), Ok(position));
         fs::write(&file, "xy").unwrap();
         assert!(load(&path, &identity(&file).unwrap()).unwrap_err().starts_with("the file has changed"));
         fs::write(&path, "{").unwrap();
-        assert!(load(&path, &known).unwrap_err().contains("is corrupt"));
+        assert!(load(&path, &original).unwrap_err().contains("is corrupt"));
     }
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::bufread::MultiGzDecoder;
-use tidemark_line_protocol::encoding::utf16;
+use tidemark_line_protocol::encoding::detect_utf16;
 
-use crate::text::FromUtf16;
+use crate::text::Utf16Reader;
 
 /// Maximum line length. A file with longer lines is assumed not to be line protocol.
 const LINE_BYTES_MAX: u64 = 64 << 20;
@@ -22,24 +22,24 @@ pub struct Source {
     pub offset: u64,
     /// The file size in bytes, or `None` for standard input.
     pub total: Option<u64>,
-    read: Arc<AtomicU64>,
+    bytes_read: Arc<AtomicU64>,
 }
 
 enum Reader {
-    Plain(BufReader<Counted<File>>),
+    Plain(BufReader<CountingReader<File>>),
     Other(Box<dyn BufRead>),
 }
 
 /// Counts the bytes read from the underlying file, before decoding.
-struct Counted<R> {
+struct CountingReader<R> {
     inner: R,
-    read: Arc<AtomicU64>,
+    bytes_read: Arc<AtomicU64>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        self.read.fetch_add(count as u64, Ordering::Relaxed);
+        self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
     }
 }
@@ -48,34 +48,43 @@ impl Source {
     /// Opens a file, or standard input for `-`. Detects gzip from the magic bytes even if `is_compressed` is
     /// false.
     pub fn open(path: &Path, is_compressed: bool) -> io::Result<Self> {
-        let read = Arc::new(AtomicU64::new(0));
+        let bytes_read = Arc::new(AtomicU64::new(0));
         if path == Path::new("-") {
-            let mut stdin = BufReader::new(Counted { inner: io::stdin(), read: read.clone() });
+            let mut stdin =
+                BufReader::new(CountingReader { inner: io::stdin(), bytes_read: bytes_read.clone() });
             let is_gzip = is_compressed || stdin.fill_buf()?.starts_with(&GZIP_MAGIC);
             let reader: Box<dyn BufRead> = match is_gzip {
                 true => Box::new(BufReader::new(MultiGzDecoder::new(stdin))),
                 false => Box::new(stdin),
             };
-            return Ok(Self { reader: Reader::Other(in_utf8(reader)?), offset: 0, total: None, read });
+            return Ok(Self {
+                reader: Reader::Other(transcode_to_utf8(reader)?),
+                offset: 0,
+                total: None,
+                bytes_read,
+            });
         }
         let file = File::open(path)?;
         let total = Some(file.metadata()?.len());
-        let mut file = BufReader::with_capacity(256 << 10, Counted { inner: file, read: read.clone() });
+        let mut file = BufReader::with_capacity(
+            256 << 10,
+            CountingReader { inner: file, bytes_read: bytes_read.clone() },
+        );
         let is_gzip = is_compressed || file.fill_buf()?.starts_with(&GZIP_MAGIC);
         let reader = if is_gzip {
             let inflated = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(file));
-            Reader::Other(in_utf8(Box::new(inflated))?)
-        } else if utf16(file.fill_buf()?).is_some() {
-            Reader::Other(in_utf8(Box::new(file))?)
+            Reader::Other(transcode_to_utf8(Box::new(inflated))?)
+        } else if detect_utf16(file.fill_buf()?).is_some() {
+            Reader::Other(transcode_to_utf8(Box::new(file))?)
         } else {
             Reader::Plain(file)
         };
-        Ok(Self { reader, offset: 0, total, read })
+        Ok(Self { reader, offset: 0, total, bytes_read })
     }
 
     /// Returns the number of bytes read from the underlying file.
     pub fn read_bytes(&self) -> u64 {
-        self.read.load(Ordering::Relaxed)
+        self.bytes_read.load(Ordering::Relaxed)
     }
 
     /// Skips to `offset` in the decoded text.
@@ -84,7 +93,7 @@ impl Source {
             Reader::Plain(file) => {
                 let inner = file.get_mut();
                 inner.inner.seek(SeekFrom::Start(offset))?;
-                inner.read.store(offset, Ordering::Relaxed);
+                inner.bytes_read.store(offset, Ordering::Relaxed);
                 // Discard the bytes that were buffered for format detection.
                 let buffered = file.buffer().len();
                 file.consume(buffered);
@@ -119,9 +128,9 @@ impl Source {
 }
 
 /// Wraps the reader in a UTF-8 transcoder if its content is UTF-16.
-fn in_utf8(mut reader: Box<dyn BufRead>) -> io::Result<Box<dyn BufRead>> {
-    Ok(match utf16(reader.fill_buf()?) {
-        Some(order) => Box::new(BufReader::new(FromUtf16::new(reader, order))),
+fn transcode_to_utf8(mut reader: Box<dyn BufRead>) -> io::Result<Box<dyn BufRead>> {
+    Ok(match detect_utf16(reader.fill_buf()?) {
+        Some(order) => Box::new(BufReader::new(Utf16Reader::new(reader, order))),
         None => reader,
     })
 }
@@ -141,21 +150,22 @@ mod tests {
     }
 
     #[test]
-    fn files_of_every_kind_have_the_same_lines_and_places() {
-        let folder = tempfile::tempdir().unwrap();
+    fn all_encodings_yield_the_same_lines_and_offsets() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "ab\nbb\r\n\nlast";
-        let plain = folder.path().join("plain");
+        let plain = dir.path().join("plain");
         std::fs::write(&plain, text).unwrap();
-        let gzip = folder.path().join("gzip");
+        let gzip = dir.path().join("gzip");
         let mut encoder =
             flate2::write::GzEncoder::new(File::create(&gzip).unwrap(), flate2::Compression::fast());
         encoder.write_all(text.as_bytes()).unwrap();
         encoder.finish().unwrap();
-        let wide = folder.path().join("wide");
-        std::fs::write(&wide, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+        let utf16_path = dir.path().join("wide");
+        std::fs::write(&utf16_path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
         let want =
             [("ab\n", 3), ("bb\r\n", 7), ("\n", 8), ("last", 12)].map(|(line, end)| (line.to_owned(), end));
-        for path in [plain, gzip, wide] {
+        for path in [plain, gzip, utf16_path] {
             assert_eq!(lines(&mut Source::open(&path, false).unwrap()), want);
             let mut source = Source::open(&path, false).unwrap();
             source.skip_to(7).unwrap();

@@ -7,14 +7,14 @@ use std::collections::HashMap;
 
 use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
 
-use crate::connection::{Ask, Connection, Failure};
-use crate::response::{Answer, plain};
+use crate::connection::{Connection, QueryRequest, RequestError};
+use crate::response::{QueryResponse, value_to_string};
 
 /// The result of a statement that the server has responded to.
 pub enum Outcome {
     Done,
     /// The statement was skipped, fully or partly, to preserve existing state. Holds the explanation.
-    Kept(String),
+    Skipped(String),
     Failed(String),
 }
 
@@ -26,7 +26,7 @@ pub struct Statements {
 
 impl Statements {
     /// Runs one statement. Fails if the server is unreachable or the user interrupts.
-    pub fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, Failure> {
+    pub fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
         let statements = match parse_query(text, &Parameters::new()) {
             Ok(query) => query.statements,
             Err(error) => return Ok(Outcome::Failed(format!("error parsing query: {error}"))),
@@ -59,7 +59,7 @@ impl Statements {
             (Ok(existing), _) => existing,
             // A user who can only write cannot list the policies, or change them.
             (Err(_), _) if is_listed(connection, database)? => {
-                return Ok(Outcome::Kept(format!(
+                return Ok(Outcome::Skipped(format!(
                     "database {database} already exists and is not changed by: {text}"
                 )));
             }
@@ -74,14 +74,14 @@ impl Statements {
             _ => {
                 return Ok(match execute(connection, text)? {
                     Outcome::Failed(error) if !existing.is_empty() => {
-                        Outcome::Kept(format!("database {database} already exists: {error}"))
+                        Outcome::Skipped(format!("database {database} already exists: {error}"))
                     }
                     outcome => outcome,
                 });
             }
         };
         if existing.contains(name) {
-            return Ok(Outcome::Kept(format!(
+            return Ok(Outcome::Skipped(format!(
                 "the retention policy already exists and is not changed by: {text}"
             )));
         }
@@ -95,45 +95,48 @@ impl Statements {
         {
             return Ok(failed);
         }
-        Ok(Outcome::Kept(format!(
+        Ok(Outcome::Skipped(format!(
             "database {database} already exists, so its default policy is not changed by: {text}"
         )))
     }
 }
 
 /// Returns the server's response, or its error message if it rejected the statement.
-fn query(connection: &Connection, text: &str) -> Result<Result<Answer, String>, Failure> {
-    match connection.query_whole(&Ask { text: text.to_owned(), ..Ask::default() }) {
-        Ok(answer) => Ok(answer.first_error().map(str::to_owned).map_or(Ok(answer), Err)),
-        Err(Failure::Refused { message, .. }) => Ok(Err(message)),
+fn query(connection: &Connection, text: &str) -> Result<Result<QueryResponse, String>, RequestError> {
+    match connection.query_buffered(&QueryRequest { text: text.to_owned(), ..QueryRequest::default() }) {
+        Ok(response) => Ok(response.first_error().map(str::to_owned).map_or(Ok(response), Err)),
+        Err(RequestError::Rejected { message, .. }) => Ok(Err(message)),
         Err(failure) => Err(failure),
     }
 }
 
-fn execute(connection: &Connection, text: &str) -> Result<Outcome, Failure> {
+fn execute(connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
     Ok(match query(connection, text)? {
         Ok(_) => Outcome::Done,
         // Importing a file twice is not an error.
-        Err(error) if error.ends_with("already exists") => Outcome::Kept(error),
+        Err(error) if error.ends_with("already exists") => Outcome::Skipped(error),
         Err(error) => Outcome::Failed(error),
     })
 }
 
 /// Returns whether the database exists and the user has any privilege on it.
-fn is_listed(connection: &Connection, database: &str) -> Result<bool, Failure> {
-    let answer = query(connection, "SHOW DATABASES")?;
-    Ok(answer.is_ok_and(|answer| names(&answer).iter().any(|name| name == database)))
+fn is_listed(connection: &Connection, database: &str) -> Result<bool, RequestError> {
+    let response = query(connection, "SHOW DATABASES")?;
+    Ok(response.is_ok_and(|response| names(&response).iter().any(|name| name == database)))
 }
 
 /// Returns the first column of a response.
-fn names(answer: &Answer) -> Vec<String> {
-    let rows = answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-    rows.filter_map(|row| row.first().map(plain)).collect()
+fn names(response: &QueryResponse) -> Vec<String> {
+    let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
+    rows.filter_map(|row| row.first().map(value_to_string)).collect()
 }
 
-fn list_policies(connection: &Connection, database: &str) -> Result<Result<Vec<String>, String>, Failure> {
+fn list_policies(
+    connection: &Connection,
+    database: &str,
+) -> Result<Result<Vec<String>, String>, RequestError> {
     Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
-        Ok(answer) => Ok(names(&answer)),
+        Ok(response) => Ok(names(&response)),
         Err(error) if error.starts_with("database not found") => Ok(Vec::new()),
         Err(error) => Err(format!("failed to list the retention policies of {database}: {error}")),
     })

@@ -22,31 +22,31 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{bytes_of, whole};
+use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
-use tidemark_engine::task::join::together;
-use tidemark_meta::{Command, Data, DeleteTarget, MetaError, PendingDelete};
+use tidemark_engine::task::join::join_all;
+use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, PendingDelete};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
 use super::emptied;
 use crate::cluster::replication::watermark;
-use crate::cluster::{Answer, Call, CallError};
+use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
 use crate::read::FanOut;
-use crate::read::messages::{Piece, send, while_working};
-use crate::read::remote::{Peers, Unanswered};
+use crate::read::messages::{ReadMessage, send, with_keepalive};
+use crate::read::remote::{Peers, RemoteError};
 
 /// Delay before retrying a missed delete or a metadata command that failed.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a node waits for its metadata to catch up. After that, it applies the delete later as a missed
 /// one.
-const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
+const META_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A coordinator that is unreachable for this long is assumed to have abandoned its deletes.
-const GONE_AFTER: Duration = Duration::from_secs(15);
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A core's handle for running cluster-wide deletes. Cheap to clone.
 #[derive(Clone)]
@@ -65,19 +65,19 @@ impl Deletes {
     /// Runs a delete on all nodes. The delete continues if the future is dropped.
     pub async fn run(&self, target: DeleteTarget) -> Result<()> {
         let deletes = self.clone();
-        to_its_end(&self.cores, async move { deletes.with_types(target).await })
+        run_detached(&self.cores, async move { deletes.delete_and_free_types(target).await })
             .await
             .unwrap_or(Err(QueryError::Engine(Error::Closed)))
     }
 
     /// Deletes the rows, then frees the field types of the measurements that this has emptied.
-    async fn with_types(&self, target: DeleteTarget) -> Result<()> {
+    async fn delete_and_free_types(&self, target: DeleteTarget) -> Result<()> {
         let source = FanOut::new(self.cores.clone(), self.peers.clone());
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
-        self.everywhere(target.clone()).await?;
+        self.run_on_cluster(target.clone()).await?;
         let freed = async {
             for types in emptied::types_to_free(&source, &target, affected?).await? {
-                self.everywhere(types).await?;
+                self.run_on_cluster(types).await?;
             }
             Ok::<(), QueryError>(())
         };
@@ -92,208 +92,225 @@ impl Deletes {
         Ok(())
     }
 
-    async fn everywhere(&self, target: DeleteTarget) -> Result<()> {
-        let (asked, version) = (self.this(), self.cores.version());
+    async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
+        let (coordinator, version) = (self.local_node(), self.cores.version());
         // The nodes that hold data are not known until the delete commits, so mark it in flight to all.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
-        let to_all: Vec<_> =
-            nodes.into_iter().map(|node| self.cores.under_way().begin(node, version)).collect();
-        let started = Command::StartDelete { version, asked, target: target.clone() };
-        let id = self.cores.propose(started).await?.id;
+        let in_flight: Vec<_> =
+            nodes.into_iter().map(|node| self.cores.in_flight().begin(node, version)).collect();
+        let start_command = Command::StartDelete { version, coordinator, target: target.clone() };
+        let id = self.cores.propose(start_command).await?.id;
         let data = self.cores.view().current();
-        let is_alone = data.nodes.len() < 2;
-        let holders = data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.left);
+        let is_single_node = data.nodes.len() < 2;
+        let holders =
+            data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);
         // If the delete is not pending, the database has been dropped.
-        let holders = holders.map_or(&[][..], |left| left);
-        let carried_out = holders.iter().map(|node| self.on(*node, version, &target)).collect();
-        let (outcomes, ()) = zip(together(carried_out), self.on_others(holders, version, &target)).await;
+        let holders = holders.map_or(&[][..], |remaining| remaining);
+        let requests = holders.iter().map(|node| self.run_on_node(*node, version, &target)).collect();
+        let (outcomes, ()) =
+            zip(join_all(requests), self.run_on_non_holders(holders, version, &target)).await;
         let (mut done, mut failed) = (Vec::new(), None);
         for (node, outcome) in holders.iter().zip(outcomes) {
             match outcome {
                 Ok(()) => done.push(*node),
-                Err(Unanswered::Failed(error)) => failed = Some(error),
+                Err(RemoteError::Fatal(error)) => failed = Some(error),
                 // Delete RPCs never return this error.
-                Err(Unanswered::Behind) => {}
-                Err(Unanswered::Lost(reason)) => {
+                Err(RemoteError::Stale) => {}
+                Err(RemoteError::Unavailable(reason)) => {
                     tracing::info!(%node, id, reason, "unavailable node will apply the delete later");
                 }
             }
         }
         // A failed delete is not retried on any node, because the client receives the error.
-        let end = match failed {
+        let end_command = match failed {
             Some(_) => Command::FinishDelete { id },
-            None => Command::NoteDelete { id, done },
+            None => Command::AcknowledgeDelete { id, done },
         };
-        let noted = self.cores.propose(end.clone()).await;
-        if noted.is_err() && !is_alone {
+        let recorded = self.cores.propose(end_command.clone()).await;
+        if recorded.is_err() && !is_single_node {
             // Nodes that missed the delete do not apply it until the outcome is recorded.
-            let (cores, open) = (self.cores.clone(), self.cores.under_way().begin(asked, version));
+            let (cores, guard) = (self.cores.clone(), self.cores.in_flight().begin(coordinator, version));
             self.cores.runtime().spawn(Priority::Ingest, async move {
-                while cores.propose(end.clone()).await.is_err() {
-                    cores.runtime().sleep(AGAIN).await;
+                while cores.propose(end_command.clone()).await.is_err() {
+                    cores.runtime().sleep(RETRY_DELAY).await;
                 }
-                drop(open);
+                drop(guard);
             });
         }
-        drop(to_all);
+        drop(in_flight);
         failed.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
-        noted?;
+        recorded?;
         Ok(())
     }
 
     /// Sends a delete that frees field types to the reachable nodes that hold none of its shards, because
     /// they cache the types of the writes that they coordinate.
-    async fn on_others(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
+    async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let data = self.cores.view().current();
         if !target.groups(&data).any(|(_, group)| target.frees_types_in(group)) {
             return;
         }
         let others = data.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
-        let sent = others.filter(|node| *node == self.this() || self.peers.is_there(*node)).map(|node| async move {
-            if self.on(node, version, target).await.is_err() {
+        let sent = others.filter(|node| *node == self.local_node() || self.peers.is_reachable(*node)).map(|node| async move {
+            if self.run_on_node(node, version, target).await.is_err() {
                 tracing::warn!(%node, "failed to free field types on a node without shards; repeat the delete");
             }
         });
-        together(sent.collect()).await;
+        join_all(sent.collect()).await;
     }
 
-    async fn on(&self, node: NodeId, version: Version, target: &DeleteTarget) -> Result<(), Unanswered> {
-        if node == self.this() {
-            let deleted = here(&self.cores, version, target).await;
+    async fn run_on_node(
+        &self,
+        node: NodeId,
+        version: Version,
+        target: &DeleteTarget,
+    ) -> Result<(), RemoteError> {
+        if node == self.local_node() {
+            let deleted = apply_locally(&self.cores, version, target).await;
             // Other replicas delete the rows even if the local disk fails.
             let has_others = self.cores.view().current().nodes.len() > 1;
-            return deleted.map_err(if has_others { Unanswered::from } else { Unanswered::Failed });
+            return deleted.map_err(if has_others { RemoteError::from } else { RemoteError::Fatal });
         }
         let epoch =
             self.cores.view().current().live_shards().map(|(_, shard)| shard.epoch).max().unwrap_or(0);
-        self.peers.order(node, Call::Delete, bytes_of(&(version, target.clone(), epoch))).await
+        self.peers.execute(node, RpcMethod::Delete, encode(&(version, target.clone(), epoch))).await
     }
 
     /// Handles a [`Call::Delete`] RPC. The body holds the version, the target and the newest epoch of any
     /// shard.
-    pub async fn serve(&self, body: &[u8], answer: &mut dyn Answer) -> Result<(), CallError> {
-        let Ok((version, target, epoch)) = whole::<(Version, DeleteTarget, u64)>(body) else {
-            answer.unsupported();
+    pub async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
+        let Ok((version, target, epoch)) = decode_exact::<(Version, DeleteTarget, u64)>(body) else {
+            responder.unsupported();
             return Ok(());
         };
-        self.cores.see_clock(version.0);
+        self.cores.observe_timestamp(version.0);
         let cores = self.cores.clone();
-        let deleted = to_its_end(&self.cores, async move {
+        let deleted = run_detached(&self.cores, async move {
             // Wait for the metadata, or shards that this node does not know yet would keep their rows.
-            let known = cores.runtime().timeout(CATALOGUE_WAIT_MAX, cores.view().reached(epoch)).await;
-            known.ok_or(Error::Cancelled)?;
-            here(&cores, version, &target).await
+            let caught_up = cores.runtime().timeout(META_WAIT_MAX, cores.view().wait_for_index(epoch)).await;
+            caught_up.ok_or(Error::Cancelled)?;
+            apply_locally(&cores, version, &target).await
         });
-        let deleted = while_working(self.cores.runtime(), deleted, answer).await?;
-        let piece = match deleted.unwrap_or(Err(Error::Closed)) {
-            Ok(()) => Piece::Part { bytes: Vec::new(), is_last: true },
-            Err(error) => Piece::Failed(error),
+        let deleted = with_keepalive(self.cores.runtime(), deleted, responder).await?;
+        let chunk = match deleted.unwrap_or(Err(Error::Closed)) {
+            Ok(()) => ReadMessage::Part { bytes: Vec::new(), is_last: true },
+            Err(error) => ReadMessage::Failed(error),
         };
-        send(answer, &piece).await
+        send(responder, &chunk).await
     }
 
     /// Starts a task to resolve interrupted and missed deletes, if there are any. Called on core 0 after
     /// every metadata change.
-    pub fn follow(&self) {
-        if is_settled(&self.cores) || self.is_catching_up.replace(true) {
+    pub fn spawn_catch_up(&self) {
+        if is_caught_up(&self.cores) || self.is_catching_up.replace(true) {
             return;
         }
         let deletes = self.clone();
         self.cores.runtime().spawn(Priority::Ingest, async move {
-            let mut is_told = false;
-            while let Err(error) = settle(&deletes.cores).await {
-                if !std::mem::replace(&mut is_told, true) {
+            let mut is_logged = false;
+            while let Err(error) = catch_up(&deletes.cores).await {
+                if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(%error, "failed to apply a delete that this node missed; retrying");
                 }
-                deletes.cores.runtime().sleep(AGAIN).await;
+                deletes.cores.runtime().sleep(RETRY_DELAY).await;
             }
             deletes.is_catching_up.set(false);
         });
     }
 
     /// Closes deletes that their coordinator has abandoned. Runs on core 0 until shutdown.
-    pub async fn watch(self) {
+    pub async fn close_abandoned(self) {
         let runtime = self.cores.runtime();
         loop {
-            runtime.beat().await;
+            runtime.housekeeping_tick().await;
             let data = self.cores.view().current();
-            let is_gone = |node| self.peers.nodes().is_some_and(|nodes| nodes.silence(node) >= GONE_AFTER);
-            for delete in data.pending_deletes.iter().filter(|delete| !delete.is_answered) {
-                let end = match delete.asked == self.this() {
-                    true if data.nodes.len() > 1 && self.came_too_late(delete).await => {
+            let is_gone = |node| {
+                self.peers.nodes().is_some_and(|nodes| nodes.unreachable_for(node) >= COORDINATOR_TIMEOUT)
+            };
+            for delete in data.pending_deletes.iter().filter(|delete| !delete.is_acknowledged) {
+                let command = match delete.coordinator == self.local_node() {
+                    true if data.nodes.len() > 1 && self.committed_too_late(delete).await => {
                         Command::FinishDelete { id: delete.id }
                     }
-                    false if is_gone(delete.asked) => Command::NoteDelete { id: delete.id, done: Vec::new() },
+                    false if is_gone(delete.coordinator) => {
+                        Command::AcknowledgeDelete { id: delete.id, done: Vec::new() }
+                    }
                     _ => continue,
                 };
                 // If there is no leader, the next tick retries.
-                let _ = self.cores.propose(end).await;
+                let _ = self.cores.propose(command).await;
                 break;
             }
         }
     }
 
     /// Returns whether a delete from this incarnation is still pending although no core waits for it.
-    async fn came_too_late(&self, delete: &PendingDelete) -> bool {
+    async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
         let clock = delete.version.0;
         clock > self.cores.started()
-            && watermark::word(&self.cores).await.is_some_and(|status| status.settled > clock)
+            && watermark::local_status(&self.cores)
+                .await
+                .is_some_and(|status| status.replicated_until > clock)
             && self.cores.view().current().pending_deletes.contains(delete)
     }
 
-    fn this(&self) -> NodeId {
+    fn local_node(&self) -> NodeId {
         NodeId(self.cores.node())
     }
 }
 
 /// Returns the command that closes a delete which an earlier incarnation of this node left unfinished, if
 /// there is one.
-fn given_up(cores: &Cores) -> Option<Command> {
-    let (data, this) = (cores.view().current(), NodeId(cores.node()));
-    let mut own = data.pending_deletes.iter().filter(|delete| delete.asked == this && !delete.is_answered);
+fn interrupted_delete_command(cores: &Cores) -> Option<Command> {
+    let (data, local_node) = (cores.view().current(), NodeId(cores.node()));
+    let mut own = data
+        .pending_deletes
+        .iter()
+        .filter(|delete| delete.coordinator == local_node && !delete.is_acknowledged);
     let id = own.find(|delete| delete.version.0 <= cores.started())?.id;
     Some(match data.nodes.len() {
         // Do not replay the delete, because rows may have been acknowledged since. That happens if a full
         // disk prevented recording the delete's failure while the WAL still had space.
         1 => Command::FinishDelete { id },
-        _ => Command::NoteDelete { id, done: Vec::new() },
+        _ => Command::AcknowledgeDelete { id, done: Vec::new() },
     })
 }
 
-fn is_settled(cores: &Cores) -> bool {
-    given_up(cores).is_none() && cores.view().current().missed_delete(NodeId(cores.node())).is_none()
+fn is_caught_up(cores: &Cores) -> bool {
+    interrupted_delete_command(cores).is_none()
+        && cores.view().current().missed_delete(NodeId(cores.node())).is_none()
 }
 
 /// Closes the deletes that an earlier incarnation left unfinished, and applies those that this node missed.
-pub async fn settle(cores: &Cores) -> Result<(), MetaError> {
-    while let Some(command) = given_up(cores) {
+pub async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
+    while let Some(command) = interrupted_delete_command(cores) {
         tracing::warn!(
             ?command,
             "a delete was in progress when the server stopped and may be partially applied"
         );
         cores.propose(command).await?;
     }
-    let this = NodeId(cores.node());
-    while let Some(delete) = cores.view().current().missed_delete(this).cloned() {
-        let deleted = here(cores, delete.version, &delete.target).await;
+    let local_node = NodeId(cores.node());
+    while let Some(delete) = cores.view().current().missed_delete(local_node).cloned() {
+        let deleted = apply_locally(cores, delete.version, &delete.target).await;
         deleted.map_err(|error| MetaError::Unavailable(error.to_string()))?;
         tracing::info!(id = delete.id, "applied a delete that this node missed");
-        cores.propose(Command::NoteDelete { id: delete.id, done: vec![this] }).await?;
+        cores.propose(Command::AcknowledgeDelete { id: delete.id, done: vec![local_node] }).await?;
     }
     Ok(())
 }
 
 /// Runs `work` in a task that continues if the future is dropped. Returns `None` if the core shuts down.
-async fn to_its_end<T: 'static>(cores: &Cores, work: impl Future<Output = T> + 'static) -> Option<T> {
-    let (done, outcome) = flume::bounded(1);
+async fn run_detached<T: 'static>(cores: &Cores, work: impl Future<Output = T> + 'static) -> Option<T> {
+    let (sender, receiver) = flume::bounded(1);
     cores.runtime().spawn(Priority::Ingest, async move {
-        let _ = done.send(work.await);
+        let _ = sender.send(work.await);
     });
-    outcome.recv_async().await.ok()
+    receiver.recv_async().await.ok()
 }
 
 /// Applies a delete on this node: first the rows, then their field types.
-async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<(), Error> {
+async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<(), Error> {
     let data = cores.view().current();
     if target.series != DeleteTarget::NO_SERIES {
         delete_rows(cores, &data, version, target).await?;
@@ -309,7 +326,7 @@ async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<
 /// Deletes the target's rows from the shards of every core.
 async fn delete_rows(
     cores: &Cores,
-    data: &Data,
+    data: &ClusterMeta,
     version: Version,
     target: &DeleteTarget,
 ) -> Result<(), Error> {
@@ -328,7 +345,7 @@ async fn delete_rows(
         Some(names) => names.iter().cloned().map(Some).collect(),
     };
     for measurement in &measurements {
-        ask_all(cores, |core| {
+        call_all_cores(cores, |core| {
             let shards = shards[core].clone();
             (!shards.is_empty()).then(|| {
                 CoreRequest::Delete(DeleteRequest {
@@ -346,8 +363,8 @@ async fn delete_rows(
 }
 
 /// Sends each core its request, if it has one, and waits for all of them concurrently.
-async fn ask_all(cores: &Cores, request: impl Fn(usize) -> Option<CoreRequest>) -> Result<(), Error> {
-    let asked = (0..cores.count()).filter_map(|core| Some((core, request(core)?)));
-    let asked = asked.map(|(core, request)| cores.ask(core, request));
-    together(asked.collect()).await.into_iter().collect()
+async fn call_all_cores(cores: &Cores, request: impl Fn(usize) -> Option<CoreRequest>) -> Result<(), Error> {
+    let calls = (0..cores.count()).filter_map(|core| Some((core, request(core)?)));
+    let calls = calls.map(|(core, request)| cores.execute(core, request));
+    join_all(calls.collect()).await.into_iter().collect()
 }

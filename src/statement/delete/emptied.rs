@@ -12,35 +12,40 @@
 use std::collections::BTreeSet;
 
 use tidemark_engine::model::{RetentionPolicyId, TagFilter, TimeRange};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
-use tidemark_meta::{Data, DeleteTarget};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_meta::{ClusterMeta, DeleteTarget};
 use tidemark_query::DataSource;
 use tidemark_query::error::Result;
-use tidemark_query::source::Place;
+use tidemark_query::source::PolicyName;
 
 /// Memory for the measurement names of one group on one core: about half a million names.
 const NAMES_BYTES_MAX: u64 = 64 << 20;
 
 /// A shard group in which a delete may remove the last series of some measurements.
-pub struct Affected {
+pub struct AffectedGroup {
     policy: RetentionPolicyId,
-    place: Place,
+    location: PolicyName,
     time: TimeRange,
     measurements: Vec<Vec<u8>>,
 }
 
 /// Lists the groups and measurements to check after the delete. Call it before the delete.
-pub async fn affected(source: &impl DataSource, data: &Data, target: &DeleteTarget) -> Result<Vec<Affected>> {
+pub async fn affected(
+    source: &impl DataSource,
+    data: &ClusterMeta,
+    target: &DeleteTarget,
+) -> Result<Vec<AffectedGroup>> {
     let Some(database) = data.database_by_id(target.database) else { return Ok(Vec::new()) };
     let mut affected = Vec::new();
     for (policy, group) in target.groups(data).filter(|(_, group)| !target.frees_types_in(group)) {
-        let place = Place { database: database.name.clone(), retention_policy: policy.name.clone() };
-        let (time, named) = (group.range(), target.measurements.clone());
-        let found = with_series(source, &place, time, named, target.series.clone()).await?;
+        let location = PolicyName { database: database.name.clone(), retention_policy: policy.name.clone() };
+        let (time, measurements) = (group.range(), target.measurements.clone());
+        let found =
+            measurements_with_series(source, &location, time, measurements, target.series.clone()).await?;
         if !found.is_empty() {
-            affected.push(Affected {
+            affected.push(AffectedGroup {
                 policy: policy.id,
-                place,
+                location,
                 time,
                 measurements: found.into_iter().collect(),
             });
@@ -53,12 +58,13 @@ pub async fn affected(source: &impl DataSource, data: &Data, target: &DeleteTarg
 pub async fn types_to_free(
     source: &impl DataSource,
     target: &DeleteTarget,
-    affected: Vec<Affected>,
+    affected: Vec<AffectedGroup>,
 ) -> Result<Vec<DeleteTarget>> {
     let mut deletes: Vec<DeleteTarget> = Vec::new();
-    for Affected { policy, place, time, mut measurements } in affected {
-        let left = with_series(source, &place, time, Some(measurements.clone()), None).await?;
-        measurements.retain(|name| !left.contains(name));
+    for AffectedGroup { policy, location: place, time, mut measurements } in affected {
+        let remaining =
+            measurements_with_series(source, &place, time, Some(measurements.clone()), None).await?;
+        measurements.retain(|name| !remaining.contains(name));
         if measurements.is_empty() {
             continue;
         }
@@ -85,19 +91,19 @@ pub async fn types_to_free(
 
 /// Returns the subset of `measurements` (`None` means all) with a matching series in the groups within
 /// `time`.
-async fn with_series(
+async fn measurements_with_series(
     source: &impl DataSource,
-    place: &Place,
+    location: &PolicyName,
     time: TimeRange,
     measurements: Option<Vec<Vec<u8>>>,
     series: Option<TagFilter>,
 ) -> Result<BTreeSet<Vec<u8>>> {
-    let (what, budget_bytes) = (CatalogKind::Measurements, NAMES_BYTES_MAX);
+    let (what, budget_bytes) = (SchemaQueryKind::Measurements, NAMES_BYTES_MAX);
     let request =
-        CatalogRequest { shards: Vec::new(), measurements, time, series, what, limit: 0, budget_bytes };
+        SchemaQuery { shards: Vec::new(), measurements, time, series, kind: what, limit: 0, budget_bytes };
     let mut found = BTreeSet::new();
-    for reply in source.catalog(place, &request).await? {
-        if let CatalogReply::Measurements(names) = reply {
+    for reply in source.query_schema(location, &request).await? {
+        if let SchemaQueryReply::Measurements(names) = reply {
             found.extend(names);
         }
     }

@@ -10,15 +10,15 @@ use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Exp
 use tidemark_meta::{DatabaseInfo, DeleteTarget};
 use tidemark_query::DataSource;
 use tidemark_query::error::QueryError;
-use tidemark_query::show::Request;
-use tidemark_query::show::schema::{self, Condition, Names};
+use tidemark_query::show::ShowContext;
+use tidemark_query::show::schema::{self, Condition, MeasurementFilter};
 use tidemark_query::tag_filter::{names, tag_filter};
 
 use super::{Environment, Result};
 
 pub async fn delete(
     statement: &DeleteStatement,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
@@ -27,7 +27,7 @@ pub async fn delete(
 
 pub async fn drop_series(
     statement: &DropSeriesStatement,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
@@ -39,7 +39,7 @@ pub async fn drop_series(
 
 pub async fn drop_measurement(
     name: &str,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     environment: &impl Environment,
 ) -> Result<()> {
     let meta = environment.meta();
@@ -61,7 +61,7 @@ pub async fn drop_measurement(
 async fn remove(
     sources: &[Source],
     condition: Option<&Expr>,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
@@ -77,8 +77,8 @@ async fn remove(
     let series = match &condition.expr {
         None => None,
         Some(expr) => {
-            refuse_fields(expr, measurements.as_deref(), database, source, request).await?;
-            refuse_values(expr)?;
+            reject_field_conditions(expr, measurements.as_deref(), database, source, request).await?;
+            reject_non_string_comparisons(expr)?;
             Some(tag_filter(expr, &|_| false)?)
         }
     };
@@ -99,15 +99,15 @@ async fn measurements(
     sources: &[Source],
     database: &DatabaseInfo,
     source: &impl DataSource,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<Option<Vec<Vec<u8>>>> {
     if sources.is_empty() {
         return Ok(None);
     }
     let mut found = Vec::new();
     let mut has_pattern = false;
-    for named in sources {
-        match named {
+    for item in sources {
+        match item {
             Source::Measurement(measurement) => match &measurement.name {
                 MeasurementName::Name(name) => found.push(name.as_bytes().to_vec()),
                 _ => has_pattern = true,
@@ -116,9 +116,9 @@ async fn measurements(
         }
     }
     if has_pattern {
-        let names = Names::new(sources)?;
-        for place in source.places(&database.name)? {
-            found.extend(schema::measurements(source, &place, &names, request).await?);
+        let names = MeasurementFilter::new(sources)?;
+        for location in source.policies(&database.name)? {
+            found.extend(schema::measurements(source, &location, &names, request).await?);
         }
     }
     found.sort_unstable();
@@ -128,16 +128,18 @@ async fn measurements(
 
 /// Rejects conditions on fields, which would require reading every row. The error names a shard, as
 /// InfluxDB's does.
-async fn refuse_fields(
+async fn reject_field_conditions(
     expr: &Expr,
     measurements: Option<&[Vec<u8>]>,
     database: &DatabaseInfo,
     source: &impl DataSource,
-    request: &Request<'_>,
+    request: &ShowContext<'_>,
 ) -> Result<()> {
     let compared = names(expr);
-    for place in source.places(&database.name)? {
-        for schema in schema::schema(source, &place, &Names::all(), TimeRange::ALL, request).await? {
+    for location in source.policies(&database.name)? {
+        for schema in
+            schema::schema(source, &location, &MeasurementFilter::all(), TimeRange::ALL, request).await?
+        {
             if measurements
                 .is_some_and(|measurements| measurements.binary_search(&schema.measurement).is_err())
             {
@@ -161,7 +163,7 @@ async fn refuse_fields(
 }
 
 /// Rejects comparisons with values that no tag can have, which could otherwise delete everything.
-fn refuse_values(expr: &Expr) -> Result<()> {
+fn reject_non_string_comparisons(expr: &Expr) -> Result<()> {
     let mut comparable = true;
     expr.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr

@@ -21,22 +21,22 @@ use futures_lite::future::block_on;
 use tidemark_cli::{errln, out, outln};
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::disk::blocking::PlainDisk;
-use tidemark_engine::disk::uring::sync_folder;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::disk::uring::sync_dir;
 use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::codec::{decode_data, encode_data};
-use tidemark_meta::{Data, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::portable;
-use crate::common::admin_client::{Patience, Place, Target};
+use crate::common::admin_client::{RetryPolicy, ShardReplica, Target};
 use crate::common::args::{Flags, Login};
 use crate::common::owned_dir::{
     Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
 };
 use crate::common::progress::size;
-use crate::{Result, named};
+use crate::{Result, with_path};
 
 const HELP: &str = "\
 Copies what a server has into a folder, while the server goes on. Everything acknowledged before is in it. Into a folder with an
@@ -69,10 +69,10 @@ FOLDER may hold an earlier backup of the same server, and unrelated files. FOLDE
 const PART_BYTES: u64 = 1 << 20;
 
 /// Attempts per shard. An attempt fails if, for example, compaction deletes a file during the download.
-const TRIES_MAX: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 const MARKER: &str = ".tidemark-backup";
-pub const CATALOGUE: &str = "catalogue";
+pub const METADATA_FILE: &str = "catalogue";
 pub const MANIFEST: &str = "manifest";
 
 /// Size of the TSM footer, whose checksums cover the rest of the file.
@@ -111,8 +111,8 @@ fn staging_layout() -> Layout {
 /// A backup from an earlier release has valid metadata or, if its first run was interrupted, only shard
 /// files. Any other directory is accepted if it has no metadata file and nothing in `data`.
 fn can_adopt(path: &Path, listing: &Listing) -> bool {
-    if path.join(CATALOGUE).exists() {
-        return catalogue_of(path).is_ok();
+    if path.join(METADATA_FILE).exists() {
+        return read_metadata(path).is_ok();
     }
     let has_data = |names: &[String]| names.iter().any(|name| Path::new(name).starts_with("data"));
     // Shards behind a link may belong to another backup.
@@ -122,7 +122,7 @@ fn can_adopt(path: &Path, listing: &Listing) -> bool {
 
 /// Returns whether the directory holds a backup of this or an earlier release.
 pub fn is_backup(path: &Path) -> bool {
-    path.join(MARKER).is_file() || path.join(CATALOGUE).is_file() && catalogue_of(path).is_ok()
+    path.join(MARKER).is_file() || path.join(METADATA_FILE).is_file() && read_metadata(path).is_ok()
 }
 
 /// Returns whether a server has run with this data directory.
@@ -132,7 +132,7 @@ pub fn is_data_directory(path: &Path) -> bool {
 
 /// Fails if the shards in `path` belong to a server or another backup. They have the same names as this
 /// backup's, and would be replaced or deleted.
-fn refuse_foreign_shards(path: &Path) -> Result<()> {
+fn reject_foreign_shards(path: &Path) -> Result<()> {
     if is_data_directory(path) {
         return Err(format!(
             "{} is the data directory of a server; choose another directory",
@@ -143,8 +143,8 @@ fn refuse_foreign_shards(path: &Path) -> Result<()> {
     if !link.is_symlink() {
         return Ok(());
     }
-    let own = fs::canonicalize(path).map_err(named(path))?;
-    let shards = fs::canonicalize(&link).map_err(named(&link))?;
+    let own = fs::canonicalize(path).map_err(with_path(path))?;
+    let shards = fs::canonicalize(&link).map_err(with_path(&link))?;
     let mut roots = shards.ancestors().filter(|root| *root != own && shards.starts_with(root.join("data")));
     match roots.find(|root| is_data_directory(root) || is_backup(root)) {
         None => Ok(()),
@@ -164,22 +164,22 @@ struct Backup<'a> {
     /// HLC timestamp of the backup. A replica must have all earlier writes before it serves a shard.
     clock: u64,
     /// Unreachable nodes. A shard stored only on these is requested once, in case they have recovered.
-    away: HashSet<NodeId>,
+    unreachable: HashSet<NodeId>,
     started: Instant,
     fetched: u64,
 }
 
 /// The reason that a shard could not be backed up.
-enum Lack {
+enum ShardError {
     /// No replica can serve the shard now. The backup continues with other shards.
-    There(String),
+    Unavailable(String),
     /// Writing the backup failed, which aborts it.
-    Here(String),
+    Local(String),
 }
 
-impl From<String> for Lack {
+impl From<String> for ShardError {
     fn from(error: String) -> Self {
-        Self::Here(error)
+        Self::Local(error)
     }
 }
 
@@ -196,61 +196,62 @@ pub fn backup(arguments: &[String]) -> ExitCode {
 
 /// Runs the backup and returns whether it is complete.
 fn run(arguments: &[String]) -> Result<bool> {
-    let own = ["database", "db", "retention", "rp", "start", "end", "rate"];
+    let value_flags = ["database", "db", "retention", "rp", "start", "end", "rate"];
     let switches = [&["portable"][..], &Login::SWITCHES].concat();
-    let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &switches)? else {
+    let Some(flags) = Flags::read(arguments, &[&value_flags[..], &Login::VALUES].concat(), &switches)? else {
         out!("{HELP}");
         return Ok(true);
     };
-    let [folder] = flags.places.as_slice() else {
+    let [dir] = flags.places.as_slice() else {
         return Err("expected exactly one backup directory".to_owned());
     };
-    let chosen = Chosen::of(&flags)?;
+    let filter = BackupFilter::from_flags(&flags)?;
     let target = Target { connection: Login::of(&flags).connection("127.0.0.1:8086")? };
     // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
     // write.
-    let moment = target.moment()?;
-    let mut data = target.catalogue()?;
-    for node in &moment.silent {
+    let backup_point = target.backup_point()?;
+    let mut data = target.metadata()?;
+    for node in &backup_point.unreachable {
         let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
         errln!(
             "note: node {node}{name} is unreachable; recent writes that only it received are not in the \
              backup"
         );
     }
-    chosen.leave(&mut data);
-    if data.databases.is_empty() && !chosen.database.is_empty() {
-        return Err(format!("database not found: {}", chosen.database));
+    filter.apply(&mut data);
+    if data.databases.is_empty() && !filter.database.is_empty() {
+        return Err(format!("database not found: {}", filter.database));
     }
     let rate = match flags.text("rate") {
         text if text.is_empty() => 0,
-        text => bytes_of(&text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
+        text => parse_size(&text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
     };
     let is_portable = flags.is_on("portable");
-    let (copy, layout) = match is_portable {
+    let (native_dir, layout) = match is_portable {
         true => {
-            create_private_directory(folder).map_err(named(folder))?;
-            (folder.join(STAGING), staging_layout())
+            create_private_directory(dir).map_err(with_path(dir))?;
+            (dir.join(STAGING), staging_layout())
         }
-        false => (folder.clone(), backup_layout()),
+        false => (dir.clone(), backup_layout()),
     };
-    refuse_others(&copy, &data)?;
-    refuse_foreign_shards(&copy)?;
-    let directory = OwnedDirectory::claim(&copy, &layout)?;
-    let shards = copy.join("data");
-    if !create_private_directory(&shards).map_err(named(&shards))? && !shards.is_symlink() {
+    reject_other_cluster(&native_dir, &data)?;
+    reject_foreign_shards(&native_dir)?;
+    let directory = OwnedDirectory::claim(&native_dir, &layout)?;
+    let shards = native_dir.join("data");
+    if !create_private_directory(&shards).map_err(with_path(&shards))? && !shards.is_symlink() {
         // Earlier releases used the default mode. Some network file systems have no modes. The target of a
         // link may be shared, and keeps its mode.
         let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
     }
-    let (clock, away, started) = (moment.clock, moment.silent.into_iter().collect(), Instant::now());
-    let mut backup = Backup { target, directory: &directory, rate, clock, away, started, fetched: 0 };
-    let is_whole = backup.all(&data)?;
+    let (clock, unreachable, started) =
+        (backup_point.clock, backup_point.unreachable.into_iter().collect(), Instant::now());
+    let mut backup = Backup { target, directory: &directory, rate, clock, unreachable, started, fetched: 0 };
+    let is_complete = backup.fetch_all(&data)?;
     if !is_portable {
-        return Ok(is_whole);
+        return Ok(is_complete);
     }
     directory.delete("", |name| name.starts_with("influxdb"))?;
-    let locked_out = portable::write(&data, &copy, folder)?;
+    let locked_out = portable::write(&data, &native_dir, dir)?;
     if !locked_out.is_empty() {
         outln!(
             "influxd cannot verify the passwords of these users; reset them after restoring: {}",
@@ -258,21 +259,21 @@ fn run(arguments: &[String]) -> Result<bool> {
         );
     }
     // Keep an incomplete staging directory, so that the next run can resume.
-    if is_whole {
+    if is_complete {
         directory.remove()?;
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
 /// Selects the data to back up. An empty name matches everything.
-struct Chosen {
+struct BackupFilter {
     database: String,
     policy: String,
     time: TimeRange,
 }
 
-impl Chosen {
-    fn of(flags: &Flags) -> Result<Self> {
+impl BackupFilter {
+    fn from_flags(flags: &Flags) -> Result<Self> {
         let time = |name: &str, default: i64| match flags.text(name) {
             text if text.is_empty() => Ok(default),
             text => chrono::DateTime::parse_from_rfc3339(&text)
@@ -288,7 +289,7 @@ impl Chosen {
     }
 
     /// Removes everything that the filter excludes from the metadata.
-    fn leave(&self, data: &mut Data) {
+    fn apply(&self, data: &mut ClusterMeta) {
         if !self.database.is_empty() {
             data.databases.retain(|database| database.name == self.database);
             data.users.clear();
@@ -299,11 +300,11 @@ impl Chosen {
                 policies.retain(|policy| policy.name == self.policy);
             }
         }
-        leave_groups(data, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
+        retain_groups(data, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
     }
 }
 
-fn leave_groups(data: &mut Data, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
+fn retain_groups(data: &mut ClusterMeta, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
     for database in &mut data.databases {
         for policy in &mut Arc::make_mut(database).retention_policies {
             Arc::make_mut(policy).shard_groups.retain(|group| is_wanted(group));
@@ -312,15 +313,15 @@ fn leave_groups(data: &mut Data, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
 }
 
 /// Reads the metadata of a backup.
-pub fn catalogue_of(folder: &Path) -> Result<Data> {
-    let path = folder.join(CATALOGUE);
-    let bytes = fs::read(&path).map_err(named(&path))?;
+pub fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
+    let path = dir.join(METADATA_FILE);
+    let bytes = fs::read(&path).map_err(with_path(&path))?;
     decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
 }
 
 type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
 
-fn groups_of(data: &Data) -> impl Iterator<Item = Group<'_>> {
+fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
     let policies = data
         .databases
         .iter()
@@ -329,26 +330,29 @@ fn groups_of(data: &Data) -> impl Iterator<Item = Group<'_>> {
         .flat_map(|(database, policy)| policy.live_groups().map(move |group| (database, policy, &**group)))
 }
 
-fn name_of((database, policy, group): Group<'_>) -> String {
+fn describe_group((database, policy, group): Group<'_>) -> String {
     let start = chrono::DateTime::from_timestamp_nanos(group.start).format("%Y-%m-%dT%H:%M:%SZ");
     format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
 }
 
 /// Returns a shard's directory, relative to the backup root.
-pub fn shard_folder(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
+pub fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
     format!("data/{}/{}", group.id, shard.id)
 }
 
 /// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
-pub fn has_all(folder: &Path, data: &Data) -> bool {
+pub fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
     let mut has_all = true;
-    for group in groups_of(data) {
+    for group in live_groups(data) {
         let shards = &group.2.shards;
-        let is_there =
-            |shard: &&ShardInfo| folder.join(shard_folder(group.2, shard)).join(MANIFEST).is_file();
-        let missing = shards.len() - shards.iter().filter(is_there).count();
+        let is_present = |shard: &&ShardInfo| dir.join(shard_dir(group.2, shard)).join(MANIFEST).is_file();
+        let missing = shards.len() - shards.iter().filter(is_present).count();
         if missing > 0 {
-            outln!("MISSING: {}: {missing} of {} shards are not in the backup", name_of(group), shards.len());
+            outln!(
+                "MISSING: {}: {missing} of {} shards are not in the backup",
+                describe_group(group),
+                shards.len()
+            );
             has_all = false;
         }
     }
@@ -356,10 +360,10 @@ pub fn has_all(folder: &Path, data: &Data) -> bool {
 }
 
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
-fn refuse_others(folder: &Path, data: &Data) -> Result<()> {
-    match catalogue_of(folder).is_ok_and(|known| known.cluster_id != data.cluster_id) {
+fn reject_other_cluster(dir: &Path, data: &ClusterMeta) -> Result<()> {
+    match read_metadata(dir).is_ok_and(|known| known.cluster_id != data.cluster_id) {
         true => {
-            Err(format!("{} contains a backup of another server; choose another directory", folder.display()))
+            Err(format!("{} contains a backup of another server; choose another directory", dir.display()))
         }
         false => Ok(()),
     }
@@ -367,38 +371,40 @@ fn refuse_others(folder: &Path, data: &Data) -> Result<()> {
 
 impl Backup<'_> {
     /// Backs up every shard and then the metadata. Returns whether the backup is complete.
-    fn all(&mut self, data: &Data) -> Result<bool> {
-        let groups: Vec<_> = groups_of(data).collect();
-        let (mut kept, mut dropped, mut missing) = (HashSet::new(), Vec::new(), 0);
-        for (at, &place) in groups.iter().enumerate() {
-            let (before, group, mut lacks) = (self.fetched, place.2, Vec::new());
+    fn fetch_all(&mut self, data: &ClusterMeta) -> Result<bool> {
+        let groups: Vec<_> = live_groups(data).collect();
+        let (mut retained, mut dropped, mut missing) = (HashSet::new(), Vec::new(), 0);
+        for (at, &entry) in groups.iter().enumerate() {
+            let (before, group, mut errors) = (self.fetched, entry.2, Vec::new());
             for shard in &group.shards {
-                match self.shard(group, shard) {
+                match self.fetch_shard(group, shard) {
                     Ok(()) => {}
-                    Err(Lack::Here(error)) => return Err(error),
+                    Err(ShardError::Local(error)) => return Err(error),
                     // Retention enforcement or a DROP may have removed the group since the backup started.
-                    Err(Lack::There(_)) if self.target.catalogue()?.live_group(group.id).is_none() => {
+                    Err(ShardError::Unavailable(_))
+                        if self.target.metadata()?.live_group(group.id).is_none() =>
+                    {
                         outln!("shard group {} was dropped during the backup", group.id);
                         dropped.push(group.id);
                         break;
                     }
-                    Err(Lack::There(error)) => lacks.push(error),
+                    Err(ShardError::Unavailable(error)) => errors.push(error),
                 }
                 // Retain unavailable shards too, because an earlier backup may contain them.
-                kept.insert(shard_folder(group, shard));
+                retained.insert(shard_dir(group, shard));
             }
-            let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), name_of(place));
+            let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), describe_group(entry));
             outln!("{done} {name}: downloaded {}", size(self.fetched - before));
-            if let Some(error) = lacks.last().filter(|_| !dropped.contains(&group.id)) {
-                outln!("MISSING: {name}: {} of {} shards: {error}", lacks.len(), group.shards.len());
-                missing += lacks.len();
+            if let Some(error) = errors.last().filter(|_| !dropped.contains(&group.id)) {
+                outln!("MISSING: {name}: {} of {} shards: {error}", errors.len(), group.shards.len());
+                missing += errors.len();
             }
         }
         // Write the metadata last, after the shards that it describes.
         let mut data = data.clone();
-        leave_groups(&mut data, |group| !dropped.contains(&group.id));
-        save(self.directory.path(), CATALOGUE, &encode_data(&data))?;
-        self.remove_others(&kept)?;
+        retain_groups(&mut data, |group| !dropped.contains(&group.id));
+        save(self.directory.path(), METADATA_FILE, &encode_data(&data))?;
+        self.remove_obsolete_shards(&retained)?;
         outln!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
         if missing > 0 {
             outln!("{missing} shards are missing; run the same command again when they are available");
@@ -408,97 +414,114 @@ impl Backup<'_> {
 
     /// Downloads a shard. Each retry fetches a new manifest, because compaction may have replaced a file or
     /// the replica may have gone down.
-    fn shard(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(), Lack> {
-        let folder = shard_folder(group, shard);
+    fn fetch_shard(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(), ShardError> {
+        let dir = shard_dir(group, shard);
         let mut last = String::new();
-        for _ in 0..TRIES_MAX {
-            let (owner, bytes) = self.list(group, shard)?;
-            match self.files(Place::of(group, shard, owner), &bytes, &folder) {
-                Err(Lack::There(error)) => last = error,
+        for _ in 0..MAX_ATTEMPTS {
+            let (owner, bytes) = self.fetch_manifest(group, shard)?;
+            match self.fetch_files(ShardReplica::new(group, shard, owner), &bytes, &dir) {
+                Err(ShardError::Unavailable(error)) => last = error,
                 done => return done,
             }
         }
-        Err(Lack::There(last))
+        Err(ShardError::Unavailable(last))
     }
 
     /// Returns a replica that can serve the shard, and that replica's manifest.
-    fn list(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(NodeId, Vec<u8>), Lack> {
-        let patience = match shard.serving().all(|node| self.away.contains(&node)) {
-            true => Patience::None,
-            false => Patience::Usual,
+    fn fetch_manifest(
+        &mut self,
+        group: &ShardGroupInfo,
+        shard: &ShardInfo,
+    ) -> Result<(NodeId, Vec<u8>), ShardError> {
+        let retry = match shard.serving().all(|node| self.unreachable.contains(&node)) {
+            true => RetryPolicy::Never,
+            false => RetryPolicy::Backoff,
         };
-        self.target.files(group, shard, self.clock, patience).map_err(|error| {
-            self.away.extend(shard.serving());
-            Lack::There(error)
+        self.target.snapshot_shard(group, shard, self.clock, retry).map_err(|error| {
+            self.unreachable.extend(shard.serving());
+            ShardError::Unavailable(error)
         })
     }
 
     /// Downloads the files listed in a manifest, saves the manifest, and deletes obsolete files.
-    fn files(&mut self, from: Place, bytes: &[u8], folder: &str) -> Result<(), Lack> {
-        let place = self.directory.path().join(folder);
-        fs::create_dir_all(&place).map_err(named(&place))?;
+    fn fetch_files(&mut self, from: ShardReplica, bytes: &[u8], dir: &str) -> Result<(), ShardError> {
+        let shard_path = self.directory.path().join(dir);
+        fs::create_dir_all(&shard_path).map_err(with_path(&shard_path))?;
         let manifest = Manifest::from_bytes(bytes);
-        let manifest =
-            manifest.map_err(|(_, what)| Lack::There(format!("invalid shard manifest: {what}")))?;
+        let manifest = manifest
+            .map_err(|(_, what)| ShardError::Unavailable(format!("invalid shard manifest: {what}")))?;
         for file in &manifest.files {
-            let path = place.join(file_name(file.id));
-            if self.has(from, (file.id, file.bytes), &path)? {
+            let path = shard_path.join(file_name(file.id));
+            if self.has_file(from, (file.id, file.bytes), &path)? {
                 continue;
             }
             if path.exists() {
                 // This file came from another replica that used the same number. The shard is invalid until
                 // all of its files come from one replica, so remove the manifest first.
-                let _ = fs::remove_file(place.join(MANIFEST));
-                fs::remove_file(&path).map_err(named(&path))?;
+                let _ = fs::remove_file(shard_path.join(MANIFEST));
+                fs::remove_file(&path).map_err(with_path(&path))?;
             }
-            self.file(from, (file.id, file.bytes), &path)?;
-            self.check(&format!("{folder}/{}", file_name(file.id))).map_err(Lack::There)?;
+            self.fetch_file(from, (file.id, file.bytes), &path)?;
+            self.verify_file(&format!("{dir}/{}", file_name(file.id))).map_err(ShardError::Unavailable)?;
         }
-        save(&place, MANIFEST, bytes)?;
+        save(&shard_path, MANIFEST, bytes)?;
         let names = manifest.files.iter().map(|file| file_name(file.id)).chain([MANIFEST.to_owned()]);
-        let current: HashSet<String> = names.map(|name| format!("{folder}/{name}")).collect();
-        Ok(self.directory.delete(folder, |name| !current.contains(name))?)
+        let current: HashSet<String> = names.map(|name| format!("{dir}/{name}")).collect();
+        Ok(self.directory.delete(dir, |name| !current.contains(name))?)
     }
 
     /// Returns whether the file is already downloaded. Compares footers, because each replica numbers its
     /// files independently.
-    fn has(&self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<bool, Lack> {
+    fn has_file(
+        &self,
+        from: ShardReplica,
+        (id, length): (u64, u64),
+        path: &Path,
+    ) -> Result<bool, ShardError> {
         let Ok(file) = File::open(path) else { return Ok(false) };
         let at = length.saturating_sub(FOOTER);
-        let mut known = vec![0; (length - at) as usize];
-        let is_alike = file.metadata().is_ok_and(|about| about.len() == length);
-        if !is_alike || file.read_exact_at(&mut known, at).is_err() {
+        let mut footer = vec![0; (length - at) as usize];
+        let is_same_length = file.metadata().is_ok_and(|metadata| metadata.len() == length);
+        if !is_same_length || file.read_exact_at(&mut footer, at).is_err() {
             return Ok(false);
         }
-        Ok(self.target.part(from, id, at, length - at).map_err(Lack::There)? == known)
+        Ok(self.target.read_range(from, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
     }
 
-    fn file(&mut self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<(), Lack> {
-        let beside = path.with_extension("part");
-        let file = private_file().create(true).open(&beside).map_err(named(&beside))?;
+    fn fetch_file(
+        &mut self,
+        from: ShardReplica,
+        (id, length): (u64, u64),
+        path: &Path,
+    ) -> Result<(), ShardError> {
+        let temp_path = path.with_extension("part");
+        let file = private_file().create(true).open(&temp_path).map_err(with_path(&temp_path))?;
         // Resume a partial download. If it came from another replica, checksum verification will fail.
-        let there = file.metadata().map_err(named(&beside))?.len().min(length);
-        let mut at = there - there % PART_BYTES;
+        let downloaded = file.metadata().map_err(with_path(&temp_path))?.len().min(length);
+        let mut at = downloaded - downloaded % PART_BYTES;
         while at < length {
-            let part = self.target.part(from, id, at, PART_BYTES.min(length - at)).map_err(Lack::There)?;
+            let part = self
+                .target
+                .read_range(from, id, at, PART_BYTES.min(length - at))
+                .map_err(ShardError::Unavailable)?;
             if part.is_empty() {
                 let path = path.display();
-                return Err(Lack::There(format!(
+                return Err(ShardError::Unavailable(format!(
                     "{path}: the file on the server is shorter than its manifest says"
                 )));
             }
-            file.write_all_at(&part, at).map_err(named(&beside))?;
+            file.write_all_at(&part, at).map_err(with_path(&temp_path))?;
             at += part.len() as u64;
             self.fetched += part.len() as u64;
-            self.wait();
+            self.throttle();
         }
-        file.set_len(length).and_then(|()| file.sync_all()).map_err(named(&beside))?;
-        Ok(fs::rename(&beside, path).map_err(named(path))?)
+        file.set_len(length).and_then(|()| file.sync_all()).map_err(with_path(&temp_path))?;
+        Ok(fs::rename(&temp_path, path).map_err(with_path(path))?)
     }
 
     /// Verifies all checksums of a file, and deletes the file if verification fails.
-    fn check(&self, path: &str) -> Result<()> {
-        let disk = PlainDisk::new(self.directory.path());
+    fn verify_file(&self, path: &str) -> Result<()> {
+        let disk = BlockingDisk::new(self.directory.path());
         let checked =
             block_on(async { TsmReader::open(&disk, path, BlockCache::new(0)).await?.verify().await });
         checked.map_err(|error| {
@@ -507,7 +530,7 @@ impl Backup<'_> {
         })
     }
 
-    fn wait(&self) {
+    fn throttle(&self) {
         if self.rate > 0 {
             let due = Duration::from_secs_f64(self.fetched as f64 / self.rate as f64);
             std::thread::sleep(due.saturating_sub(self.started.elapsed()));
@@ -515,25 +538,25 @@ impl Backup<'_> {
     }
 
     /// Deletes shards from an earlier backup that are not in `retained`.
-    fn remove_others(&self, kept: &HashSet<String>) -> Result<()> {
+    fn remove_obsolete_shards(&self, retained: &HashSet<String>) -> Result<()> {
         self.directory.delete("data", |name| {
             let shard: Vec<&str> = name.split('/').take(3).collect();
-            !kept.contains(&shard.join("/"))
+            !retained.contains(&shard.join("/"))
         })
     }
 }
 
 /// Replaces a file atomically and durably.
-fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    let (path, beside) = (folder.join(name), folder.join(format!("{name}.new")));
+fn save(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let (path, temp_path) = (dir.join(name), dir.join(format!("{name}.new")));
     // An interrupted run may have left it.
-    let _ = fs::remove_file(&beside);
-    write_private(&beside, bytes)?;
-    fs::rename(&beside, &path).and_then(|()| sync_folder(folder)).map_err(named(&path))
+    let _ = fs::remove_file(&temp_path);
+    write_private(&temp_path, bytes)?;
+    fs::rename(&temp_path, &path).and_then(|()| sync_dir(dir)).map_err(with_path(&path))
 }
 
 /// Parses a size such as `500k`, `50m`, `1g`, or a plain number of bytes.
-fn bytes_of(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {
         "" => 1,

@@ -9,31 +9,31 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::{Value, json};
-use tidemark_meta::Data;
+use tidemark_meta::ClusterMeta;
 
 use crate::common::owned_dir::{private_file, write_private};
-use crate::export::{catalogue, write_values};
-use crate::tsm1::meta::PortableCatalogue;
-use crate::{Result, named};
+use crate::export::{to_influxdb_meta, write_values};
+use crate::tsm1::meta::PortableMeta;
+use crate::{Result, with_path};
 
 /// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
 /// verify.
-pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
-    let unpacked = copy.join("influxdb");
-    write_values(data, copy, ".", &unpacked)?;
-    let time = unused_time(folder)?;
+pub fn write(data: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
+    let unpacked = native_dir.join("influxdb");
+    write_values(data, native_dir, ".", &unpacked)?;
+    let time = unused_time(dir)?;
     let mut files = Vec::new();
     for database in &data.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
-                let place = format!("{}/{}/{}", database.name, policy.name, group.id);
+                let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
                 let (shard, name) =
-                    (unpacked.join("data").join(&place), format!("{time}.s{}.tar.gz", group.id));
-                if fs::read_dir(&shard).map_err(named(&shard))?.next().is_none() {
+                    (unpacked.join("data").join(&prefix), format!("{time}.s{}.tar.gz", group.id));
+                if fs::read_dir(&shard).map_err(with_path(&shard))?.next().is_none() {
                     continue;
                 }
-                let path = folder.join(&name);
-                let size = archive(&shard, &place, &path).map_err(named(&path))?;
+                let path = dir.join(&name);
+                let size = archive(&shard, &prefix, &path).map_err(with_path(&path))?;
                 files.push(json!({
                     "database": database.name,
                     "policy": policy.name,
@@ -45,23 +45,23 @@ pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
             }
         }
     }
-    let (catalogue, locked_out) = catalogue(data)?;
-    let inner = catalogue.encode_to_vec();
+    let (metadata, locked_out) = to_influxdb_meta(data)?;
+    let inner = metadata.encode_to_vec();
     let (size, name) = (inner.len(), format!("{time}.meta"));
-    let outer = PortableCatalogue { data: inner, last_node_id: 0 };
-    let path = folder.join(&name);
+    let outer = PortableMeta { data: inner, last_node_id: 0 };
+    let path = dir.join(&name);
     write_private(&path, &outer.encode_to_vec())?;
     let meta = json!({ "fileName": name, "size": size });
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
-    let path = folder.join(format!("{time}.manifest"));
+    let path = dir.join(format!("{time}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
     Ok(locked_out)
 }
 
 /// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
 /// in the directory uses.
-fn unused_time(folder: &Path) -> Result<String> {
-    let entries = fs::read_dir(folder).map_err(named(folder))?.flatten();
+fn unused_time(dir: &Path) -> Result<String> {
+    let entries = fs::read_dir(dir).map_err(with_path(dir))?.flatten();
     let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let mut time = chrono::Utc::now();
     loop {
@@ -74,25 +74,25 @@ fn unused_time(folder: &Path) -> Result<String> {
 }
 
 /// Archives a shard's files under `prefix`. Returns the uncompressed size.
-fn archive(shard: &Path, place: &str, path: &Path) -> io::Result<u64> {
+fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let zipped = GzEncoder::new(BufWriter::new(file), Compression::fast());
-    let mut tar = tar::Builder::new(Counted { to: zipped, bytes: 0 });
+    let mut tar = tar::Builder::new(CountingWriter { to: zipped, bytes: 0 });
     for entry in fs::read_dir(shard)? {
         let entry = entry?;
-        tar.append_path_with_name(entry.path(), Path::new(place).join(entry.file_name()))?;
+        tar.append_path_with_name(entry.path(), Path::new(prefix).join(entry.file_name()))?;
     }
-    let Counted { to, bytes } = tar.into_inner()?;
+    let CountingWriter { to, bytes } = tar.into_inner()?;
     to.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok(bytes)
 }
 
-struct Counted<W> {
+struct CountingWriter<W> {
     to: W,
     bytes: u64,
 }
 
-impl<W: Write> Write for Counted<W> {
+impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.to.write(bytes)?;
         self.bytes += written as u64;

@@ -9,22 +9,24 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use tidemark_cli::{errln, out, outln};
-use tidemark_config::Effective;
-use tidemark_engine::compact::offline::whole_file;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_config::EffectiveConfig;
+use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{Column, TimeRange, series_key};
-use tidemark_engine::tsm::{BlockCache, BlockRows, FieldId, TsmReader, Wanted};
-use tidemark_meta::{Command, Data, DatabaseInfo, RetentionPolicyInfo, RetentionPolicySpec, ShardGroupInfo};
+use tidemark_engine::tsm::{BlockCache, BlockRows, ColumnSelection, FieldId, TsmReader};
+use tidemark_meta::{
+    ClusterMeta, Command, DatabaseInfo, RetentionPolicyInfo, RetentionPolicySpec, ShardGroupInfo,
+};
 
-use super::create::{MANIFEST, catalogue_of, has_all, shard_folder};
+use super::create::{MANIFEST, check_complete, read_metadata, shard_dir};
 use crate::common::admin_client::Target;
 use crate::common::args::{Flags, Login};
-use crate::common::offline_server::OwnServer;
-use crate::common::shard_groups::{Wanted as WantedSpan, cover};
-use crate::common::shard_writer::Slices;
-use crate::common::work_dir::Work;
-use crate::tsm1::wal::picked;
-use crate::{Result, named};
+use crate::common::offline_server::OfflineServer;
+use crate::common::shard_groups::{RequiredRange as WantedSpan, ensure_shard_groups};
+use crate::common::shard_writer::ShardWriters;
+use crate::common::work_dir::WorkDir;
+use crate::tsm1::wal::select_values;
+use crate::{Result, with_path};
 
 const HELP: &str = "\
 Brings a backup into a server. What the server has stays; of equal points its own hold. What the backup lacks is named, and the exit
@@ -44,8 +46,8 @@ Usage: tidemarkd restore [flags] FOLDER
             One retention policy of it; the name it gets.
 ";
 
-pub fn restore(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
-    match run(arguments, found_config) {
+pub fn restore(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
+    match run(arguments, find_config) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -64,15 +66,17 @@ struct Names {
 }
 
 impl Names {
-    fn of(flags: &Flags) -> Result<Self> {
+    fn from_flags(flags: &Flags) -> Result<Self> {
         let names = Self {
             database: flags.either("database", "db"),
             new_database: flags.text("newdb"),
             policy: flags.either("retention", "rp"),
             new_policy: flags.text("newrp"),
         };
-        let lacks = |new: &str, old: &str| !new.is_empty() && old.is_empty();
-        if lacks(&names.new_database, &names.database) || lacks(&names.new_policy, &names.policy) {
+        let is_missing_source = |new: &str, old: &str| !new.is_empty() && old.is_empty();
+        if is_missing_source(&names.new_database, &names.database)
+            || is_missing_source(&names.new_policy, &names.policy)
+        {
             return Err("-newdb requires -database, and -newrp requires -retention".to_owned());
         }
         Ok(names)
@@ -87,24 +91,25 @@ impl Names {
     }
 
     /// Returns whether all databases are restored, under their original names.
-    fn are_all(&self) -> bool {
+    fn is_full_restore(&self) -> bool {
         self.database.is_empty()
     }
 }
 
 /// Runs the restore and returns whether the backup was complete.
-fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
-    let own = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
-    let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &Login::SWITCHES)? else {
+fn run(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<bool> {
+    let value_flags = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
+    let Some(flags) = Flags::read(arguments, &[&value_flags[..], &Login::VALUES].concat(), &Login::SWITCHES)?
+    else {
         out!("{HELP}");
         return Ok(true);
     };
-    let [folder] = flags.places.as_slice() else {
+    let [dir] = flags.places.as_slice() else {
         return Err("expected exactly one backup directory".to_owned());
     };
-    let names = Names::of(&flags)?;
-    let mut source = catalogue_of(folder)?;
-    source.databases.retain(|database| names.are_all() || database.name == names.database);
+    let names = Names::from_flags(&flags)?;
+    let mut source = read_metadata(dir)?;
+    source.databases.retain(|database| names.is_full_restore() || database.name == names.database);
     if source.databases.is_empty() {
         return Err(format!("the backup has no database {:?}", names.database));
     }
@@ -114,37 +119,37 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
     if source.databases.iter().all(|database| database.retention_policies.is_empty()) {
         return Err(format!("the backup has no retention policy {:?}", names.policy));
     }
-    let is_whole = has_all(folder, &source);
+    let is_complete = check_complete(dir, &source);
     let login = Login::of(&flags);
-    let config_path = flags.path("config").or_else(found_config);
+    let config_path = flags.path("config").or_else(find_config);
     let (server, connection, work) = match login.host.is_empty() {
-        false => (None, login.connection("")?, Work::open(Path::new("tidemark-restore"))?),
+        false => (None, login.connection("")?, WorkDir::open(Path::new("tidemark-restore"))?),
         true => {
-            let config = Effective::load(config_path.as_deref(), |name| std::env::var(name).ok());
+            let config = EffectiveConfig::load(config_path.as_deref(), |name| std::env::var(name).ok());
             let config =
                 config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-            let work = Work::open(&config.data.dir.join("restore"))?;
-            let (server, connection) = OwnServer::start(config_path.as_deref(), &config, work.path())?;
+            let work = WorkDir::open(&config.data.dir.join("restore"))?;
+            let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, work.path())?;
             (Some(server), connection, work)
         }
     };
-    let restore = Restore { source: &source, folder, names, target: Target { connection }, work: &work };
-    restore.catalogue()?;
-    restore.values()?;
-    restore.what_acts_by_itself()?;
+    let restore = Restore { source: &source, dir, names, target: Target { connection }, work: &work };
+    restore.create_schema()?;
+    restore.restore_data()?;
+    restore.restore_queries_and_subscriptions()?;
     if let Some(server) = server {
         server.stop()?;
     }
     work.remove()?;
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
 struct Restore<'a> {
-    source: &'a Data,
-    folder: &'a Path,
+    source: &'a ClusterMeta,
+    dir: &'a Path,
     names: Names,
     target: Target,
-    work: &'a Work,
+    work: &'a WorkDir,
 }
 
 impl Restore<'_> {
@@ -155,8 +160,8 @@ impl Restore<'_> {
     }
 
     /// Creates the databases, retention policies and users that do not exist yet.
-    fn catalogue(&self) -> Result<()> {
-        let known = self.target.catalogue()?;
+    fn create_schema(&self) -> Result<()> {
+        let known = self.target.metadata()?;
         for database in &self.source.databases {
             let name = self.names.database(database).to_owned();
             if known.database(&name).is_none() {
@@ -165,8 +170,8 @@ impl Restore<'_> {
         }
         for (database, policy) in self.policies() {
             let (in_database, name) = (self.names.database(database), self.names.policy(policy));
-            let of_database = known.database(in_database);
-            if of_database.is_some_and(|known| known.retention_policy(name).is_some()) {
+            let existing = known.database(in_database);
+            if existing.is_some_and(|known| known.retention_policy(name).is_some()) {
                 continue;
             }
             let spec = RetentionPolicySpec {
@@ -175,11 +180,11 @@ impl Restore<'_> {
                 replica_n: None,
                 shard_group_duration: Some(policy.shard_group_duration),
             };
-            let make_default = of_database.is_none() && database.default_retention_policy == policy.name;
+            let make_default = existing.is_none() && database.default_retention_policy == policy.name;
             let database = in_database.to_owned();
             self.target.propose(&Command::CreateRetentionPolicy { database, spec, make_default })?;
         }
-        for user in self.source.users.iter().filter(|_| self.names.are_all()) {
+        for user in self.source.users.iter().filter(|_| self.names.is_full_restore()) {
             if known.user(&user.name).is_some() {
                 continue;
             }
@@ -193,7 +198,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    fn values(&self) -> Result<()> {
+    fn restore_data(&self) -> Result<()> {
         let wanted = |(database, policy): (&DatabaseInfo, &RetentionPolicyInfo)| {
             let (database, policy_name) = (self.names.database(database), self.names.policy(policy));
             policy
@@ -206,15 +211,15 @@ impl Restore<'_> {
                 .collect::<Vec<_>>()
         };
         let spans: Vec<WantedSpan> = self.policies().flat_map(wanted).collect();
-        let data = cover(&self.target, &spans)?;
+        let data = ensure_shard_groups(&self.target, &spans)?;
         for (database, policy) in self.policies() {
             let (in_database, in_policy) = (self.names.database(database), self.names.policy(policy));
-            let there = data.retention_policy(in_database, in_policy);
-            let there = there
+            let target_policy = data.retention_policy(in_database, in_policy);
+            let target_policy = target_policy
                 .ok_or_else(|| format!("retention policy {in_database}.{in_policy} no longer exists"))?;
             for group in policy.live_groups() {
-                for to in there.groups_in(group.range()) {
-                    self.group(group, to)?;
+                for to in target_policy.groups_in(group.range()) {
+                    self.restore_group(group, to)?;
                 }
                 outln!("{in_database}.{in_policy}: restored shard group {}", group.id);
             }
@@ -222,27 +227,28 @@ impl Restore<'_> {
         Ok(())
     }
 
-    fn group(&self, from: &ShardGroupInfo, to: &Arc<ShardGroupInfo>) -> Result<()> {
-        let disk = PlainDisk::new(self.folder);
+    fn restore_group(&self, from: &ShardGroupInfo, to: &Arc<ShardGroupInfo>) -> Result<()> {
+        let disk = BlockingDisk::new(self.dir);
         // With the same time range and hash partitioning, files can be uploaded unchanged.
-        let is_alike = from.range() == to.range() && from.shards.len() == to.shards.len();
+        let is_same_layout = from.range() == to.range() && from.shards.len() == to.shards.len();
         for (at, shard) in from.shards.iter().enumerate() {
-            let own = shard_folder(from, shard);
-            if !self.folder.join(&own).join(MANIFEST).is_file() {
+            let shard_path = shard_dir(from, shard);
+            if !self.dir.join(&shard_path).join(MANIFEST).is_file() {
                 // `check_complete` has already reported this shard.
                 continue;
             }
             // Use an absolute path so that the merged file is written outside the backup.
-            let made = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
-            let made = made.map_err(named(self.work.path()))?.to_string_lossy().into_owned();
-            let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
+            let merged = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
+            let merged = merged.map_err(with_path(self.work.path()))?.to_string_lossy().into_owned();
+            let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
+                .map_err(|error| error.to_string())?;
             let Some(file) = file else { continue };
-            let sent = match is_alike {
-                true => self.send(to, at, &self.folder.join(&file)),
-                false => self.deal(&disk, &file, to, &format!("{}-{}", shard.id, to.id)),
+            let sent = match is_same_layout {
+                true => self.send(to, at, &self.dir.join(&file)),
+                false => self.repartition(&disk, &file, to, &format!("{}-{}", shard.id, to.id)),
             };
-            if file == made {
-                fs::remove_file(&made).map_err(named(Path::new(&made)))?;
+            if file == merged {
+                fs::remove_file(&merged).map_err(with_path(Path::new(&merged)))?;
             }
             sent?;
         }
@@ -255,26 +261,27 @@ impl Restore<'_> {
     }
 
     /// Repartitions a file's rows across the shards of `to` and uploads them.
-    fn deal(&self, disk: &PlainDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
-        let mut slices = Slices::new(PlainDisk::new(self.work.path()), name, to.shards.len());
-        block_on(deal_rows(disk, file, to.range(), &mut slices))?;
-        for made in block_on(slices.finish())? {
-            let path = self.work.path().join(&made.name);
-            self.send(to, made.shard, &path)?;
-            fs::remove_file(&path).map_err(named(&path))?;
+    fn repartition(&self, disk: &BlockingDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
+        let mut writers = ShardWriters::new(BlockingDisk::new(self.work.path()), name, to.shards.len());
+        block_on(repartition_rows(disk, file, to.range(), &mut writers))?;
+        for output in block_on(writers.finish())? {
+            let path = self.work.path().join(&output.name);
+            self.send(to, output.shard, &path)?;
+            fs::remove_file(&path).map_err(with_path(&path))?;
         }
         Ok(())
     }
 
     /// Creates continuous queries and subscriptions. Does nothing unless all databases are restored.
-    fn what_acts_by_itself(&self) -> Result<()> {
-        if !self.names.are_all() {
+    fn restore_queries_and_subscriptions(&self) -> Result<()> {
+        if !self.names.is_full_restore() {
             return Ok(());
         }
-        let known = self.target.catalogue()?;
+        let known = self.target.metadata()?;
         for database in &self.source.databases {
-            let Some(there) = known.database(&database.name) else { continue };
-            let is_new = |name: &str| !there.continuous_queries.iter().any(|known| known.name == name);
+            let Some(target_database) = known.database(&database.name) else { continue };
+            let is_new =
+                |name: &str| !target_database.continuous_queries.iter().any(|known| known.name == name);
             for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
                 self.target.execute(&query.query)?;
             }
@@ -284,18 +291,18 @@ impl Restore<'_> {
                 .continuous_query_runs
                 .iter()
                 .filter(|run| run.database == database.id && is_new(&run.name))
-                .map(|run| tidemark_meta::ContinuousQueryRun { database: there.id, ..run.clone() })
+                .map(|run| tidemark_meta::ContinuousQueryRun { database: target_database.id, ..run.clone() })
                 .collect();
             if !runs.is_empty() {
-                self.target.propose(&Command::NoteContinuousQueryRuns { runs })?;
+                self.target.propose(&Command::RecordContinuousQueryRuns { runs })?;
             }
             for policy in &database.retention_policies {
-                let of_policy = there.retention_policy(&policy.name);
+                let target_policy = target_database.retention_policy(&policy.name);
                 for subscription in &policy.subscriptions {
-                    let is_there = of_policy.is_some_and(|known| {
+                    let exists = target_policy.is_some_and(|known| {
                         known.subscriptions.iter().any(|known| known.name == subscription.name)
                     });
-                    if !is_there {
+                    if !exists {
                         self.target.propose(&Command::CreateSubscription {
                             database: database.name.clone(),
                             retention_policy: policy.name.clone(),
@@ -311,36 +318,41 @@ impl Restore<'_> {
     }
 }
 
-async fn deal_rows(disk: &PlainDisk, file: &str, time: TimeRange, slices: &mut Slices) -> Result<()> {
-    let told = |error: tidemark_engine::Error| error.to_string();
-    let reader = TsmReader::open(disk, file, BlockCache::new(0)).await.map_err(told)?;
-    let schema = reader.schema().await.map_err(told)?;
+async fn repartition_rows(
+    disk: &BlockingDisk,
+    file: &str,
+    time: TimeRange,
+    writers: &mut ShardWriters,
+) -> Result<()> {
+    let to_message = |error: tidemark_engine::Error| error.to_string();
+    let reader = TsmReader::open(disk, file, BlockCache::new(0)).await.map_err(to_message)?;
+    let schema = reader.schema().await.map_err(to_message)?;
     let fields: HashMap<FieldId, (&[u8], _)> = schema
         .fields
         .iter()
         .enumerate()
         .map(|(at, field)| (FieldId(at as u32), (field.name.as_slice(), field.field_type)))
         .collect();
-    let (mut cursor, mut series) = (reader.walk(), Default::default());
-    while cursor.next_into(&mut series).await.map_err(told)? {
+    let (mut cursor, mut series) = (reader.uncached_cursor(), Default::default());
+    while cursor.next_into(&mut series).await.map_err(to_message)? {
         let mut is_begun = false;
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
-            let run = reader.read_blocks(blocks, Wanted::All).await.map_err(told)?;
+            let run = reader.read_blocks(blocks, ColumnSelection::All).await.map_err(to_message)?;
             blocks = &blocks[run.len()..];
             for rows in run.into_iter().map(|rows| within(rows, time)) {
                 if rows.times.is_empty() {
                     continue;
                 }
                 if !std::mem::replace(&mut is_begun, true) {
-                    slices.begin(&series.key, series_key::hash(&series.key)).await?;
+                    writers.begin(&series.key, series_key::hash(&series.key)).await?;
                 }
                 let columns: Vec<_> = rows
                     .columns
                     .iter()
                     .map(|(field, column)| (fields[field].0, fields[field].1, column))
                     .collect();
-                slices.write(&rows.times, &columns).await?;
+                writers.write(&rows.times, &columns).await?;
             }
         }
     }
@@ -348,20 +360,20 @@ async fn deal_rows(disk: &PlainDisk, file: &str, time: TimeRange, slices: &mut S
 }
 
 fn within(rows: BlockRows, time: TimeRange) -> BlockRows {
-    let kept: Vec<usize> = (0..rows.times.len()).filter(|&at| time.contains(rows.times[at])).collect();
-    if kept.len() == rows.times.len() {
+    let selected: Vec<usize> = (0..rows.times.len()).filter(|&at| time.contains(rows.times[at])).collect();
+    if selected.len() == rows.times.len() {
         return rows;
     }
     let pick = |(field, column): (FieldId, Column)| {
         let present = column.present.map(|bits| {
             let mut some = tidemark_engine::model::Bitmap::default();
-            kept.iter().for_each(|&at| some.push(bits.get(at)));
+            selected.iter().for_each(|&at| some.push(bits.get(at)));
             some
         });
-        (field, Column { data: picked(&column.data, &kept), present })
+        (field, Column { data: select_values(&column.data, &selected), present })
     };
     BlockRows {
-        times: kept.iter().map(|&at| rows.times[at]).collect(),
+        times: selected.iter().map(|&at| rows.times[at]).collect(),
         columns: rows.columns.into_iter().map(pick).collect(),
     }
 }

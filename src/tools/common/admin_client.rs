@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, Coded};
+use tidemark_engine::model::binary::{self, BinaryCodec};
 use tidemark_meta::codec::{decode_data, encode_command};
-use tidemark_meta::{Command, Data, Moment, ShardGroupInfo, ShardInfo};
-use tidemark_shell::connection::{Ask, Connection, Failure};
+use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
+use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
-use crate::{Result, named};
+use crate::{Result, with_path};
 
 /// Bytes uploaded per request.
 const PART_BYTES: usize = 1 << 20;
 
 /// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
-const TRIES_MAX: u32 = 10;
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const MAX_ATTEMPTS: u32 = 10;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Fields per request, limited because their names may be long.
-const FIELDS_MAX: usize = 1024;
+const MAX_FIELDS_PER_REQUEST: usize = 1024;
 
 #[derive(Clone)]
 pub struct Target {
@@ -32,115 +32,119 @@ pub struct Target {
 }
 
 impl Target {
-    pub fn catalogue(&self) -> Result<Data> {
-        let bytes = ask(&self.connection, "GET", "catalogue", &[], None)?;
+    pub fn metadata(&self) -> Result<ClusterMeta> {
+        let bytes = request(&self.connection, "GET", "catalogue", &[], None)?;
         decode_data(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
     pub fn propose(&self, command: &Command) -> Result<u64> {
-        let answer = ask(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
-        answer_of(&answer)
+        let response = request(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
+        decode_response(&response)
     }
 
     /// Returns the server's free disk space in bytes.
-    pub fn room(&self) -> Result<u64> {
-        answer_of(&ask(&self.connection, "GET", "room", &[], None)?)
+    pub fn free_space(&self) -> Result<u64> {
+        decode_response(&request(&self.connection, "GET", "room", &[], None)?)
     }
 
     /// Executes an InfluxQL statement.
     pub fn execute(&self, statement: &str) -> Result<()> {
-        let asked = Ask { text: statement.to_owned(), ..Ask::default() };
-        let answer = self.connection.query_whole(&asked).map_err(|failure| failure.to_string())?;
-        answer.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
+        let query = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
+        let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
+        response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
     /// Returns the backup point for a backup that starts now.
-    pub fn moment(&self) -> Result<Moment> {
-        answer_of(&ask(&self.connection, "GET", "moment", &[], None)?)
+    pub fn backup_point(&self) -> Result<BackupPoint> {
+        decode_response(&request(&self.connection, "GET", "moment", &[], None)?)
     }
 
     /// Registers field types with every owner in a shard group, and returns the types that are in effect.
-    pub fn fields(&self, group: &ShardGroupInfo, asked: &[FieldDefinition]) -> Result<Vec<FieldDefinition>> {
+    pub fn register_fields(
+        &self,
+        group: &ShardGroupInfo,
+        proposed: &[FieldDefinition],
+    ) -> Result<Vec<FieldDefinition>> {
         let owned =
             group.shards.iter().flat_map(|shard| shard.owners.iter().map(move |owner| (owner.node, shard)));
         let owners: BTreeMap<NodeId, &ShardInfo> = owned.collect();
         let mut owners: Vec<_> = owners.into_iter().collect();
         // Contact the field type authority first.
-        owners.sort_by_key(|(owner, _)| *owner != group.registrar);
-        let mut held = asked.to_vec();
+        owners.sort_by_key(|(owner, _)| *owner != group.type_authority);
+        let mut accepted = proposed.to_vec();
         for (owner, shard) in owners {
-            let place = Place::of(group, shard, owner);
-            for part in held.chunks_mut(FIELDS_MAX) {
-                let body = binary::bytes_of(&part.to_vec());
-                let answer = place.ask(&self.connection, "POST", "fields", &[], Some(&body))?;
-                let decided: Vec<FieldDefinition> = answer_of(&answer)?;
+            let replica = ShardReplica::new(group, shard, owner);
+            for part in accepted.chunks_mut(MAX_FIELDS_PER_REQUEST) {
+                let body = binary::encode(&part.to_vec());
+                let response = replica.request(&self.connection, "POST", "fields", &[], Some(&body))?;
+                let decided: Vec<FieldDefinition> = decode_response(&response)?;
                 if decided.len() != part.len() {
                     return Err("the server returned the wrong number of field types".to_owned());
                 }
                 part.clone_from_slice(&decided);
             }
         }
-        Ok(held)
+        Ok(accepted)
     }
 
     /// Uploads a file to every owner of the shard.
     pub fn send(&self, group: &ShardGroupInfo, shard: &ShardInfo, name: u64, path: &Path) -> Result<()> {
-        let file = File::open(path).map_err(named(path))?;
-        let length = file.metadata().map_err(named(path))?.len();
+        let file = File::open(path).map_err(with_path(path))?;
+        let length = file.metadata().map_err(with_path(path))?.len();
         let mut part = Vec::new();
         for owner in &shard.owners {
-            let place = Place::of(group, shard, owner.node);
+            let replica = ShardReplica::new(group, shard, owner.node);
             for offset in (0..length).step_by(PART_BYTES) {
                 part.resize((length - offset).min(PART_BYTES as u64) as usize, 0);
-                file.read_exact_at(&mut part, offset).map_err(named(path))?;
+                file.read_exact_at(&mut part, offset).map_err(with_path(path))?;
                 let at = [("name", name), ("offset", offset)];
-                place.ask(&self.connection, "POST", "file", &at, Some(&part))?;
+                replica.request(&self.connection, "POST", "file", &at, Some(&part))?;
             }
-            place.ask(&self.connection, "POST", "file", &[("name", name)], Some(&[]))?;
+            replica.request(&self.connection, "POST", "file", &[("name", name)], Some(&[]))?;
         }
         Ok(())
     }
 
     /// Snapshots a shard on a replica that has all writes before `clock`. Returns that replica and its
     /// manifest.
-    pub fn files(
+    pub fn snapshot_shard(
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
         clock: u64,
-        patience: Patience,
+        retry: RetryPolicy,
     ) -> Result<(NodeId, Vec<u8>)> {
-        let place = [("group", group.id.0), ("shard", shard.id.0), ("clock", clock)];
-        answer_of(&ask_with(patience, &self.connection, "GET", "files", &place, None)?)
+        let replica = [("group", group.id.0), ("shard", shard.id.0), ("clock", clock)];
+        decode_response(&request_with(retry, &self.connection, "GET", "files", &replica, None)?)
     }
 
     /// Downloads a byte range of a file in a replica's manifest.
-    pub fn part(&self, place: Place, file: u64, offset: u64, length: u64) -> Result<Vec<u8>> {
-        let piece = [("name", file), ("offset", offset), ("length", length)];
-        place.ask(&self.connection, "GET", "file", &piece, None)
+    pub fn read_range(&self, replica: ShardReplica, file: u64, offset: u64, length: u64) -> Result<Vec<u8>> {
+        let range = [("name", file), ("offset", offset), ("length", length)];
+        replica.request(&self.connection, "GET", "file", &range, None)
     }
 }
 
 /// Whether to retry a request after a temporary failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum RetryPolicy {
     /// Make up to `MAX_ATTEMPTS` attempts.
-    Usual,
+    Backoff,
     /// Make one attempt, because the replicas are already known to be unreachable.
-    None,
+    Never,
 }
 
 /// The query parameters that identify one replica of a shard.
 #[derive(Debug, Clone, Copy)]
-pub struct Place([(&'static str, u64); 3]);
+pub struct ShardReplica([(&'static str, u64); 3]);
 
-impl Place {
-    pub fn of(group: &ShardGroupInfo, shard: &ShardInfo, owner: NodeId) -> Self {
+impl ShardReplica {
+    pub fn new(group: &ShardGroupInfo, shard: &ShardInfo, owner: NodeId) -> Self {
         Self([("group", group.id.0), ("shard", shard.id.0), ("node", owner.0)])
     }
 
-    fn ask(
+    fn request(
         &self,
         connection: &Connection,
         method: &str,
@@ -148,27 +152,27 @@ impl Place {
         more: &[(&str, u64)],
         body: Option<&[u8]>,
     ) -> Result<Vec<u8>> {
-        ask(connection, method, path, &[&self.0[..], more].concat(), body)
+        request(connection, method, path, &[&self.0[..], more].concat(), body)
     }
 }
 
-fn answer_of<T: Coded>(bytes: &[u8]) -> Result<T> {
-    binary::whole(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
+fn decode_response<T: BinaryCodec>(bytes: &[u8]) -> Result<T> {
+    binary::decode_exact(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
 }
 
 /// Sends a request, retrying temporary failures with exponential backoff.
-fn ask(
+fn request(
     connection: &Connection,
     method: &str,
     path: &str,
     parameters: &[(&str, u64)],
     body: Option<&[u8]>,
 ) -> Result<Vec<u8>> {
-    ask_with(Patience::Usual, connection, method, path, parameters, body)
+    request_with(RetryPolicy::Backoff, connection, method, path, parameters, body)
 }
 
-fn ask_with(
-    patience: Patience,
+fn request_with(
+    retry: RetryPolicy,
     connection: &Connection,
     method: &str,
     path: &str,
@@ -179,20 +183,22 @@ fn ask_with(
     let texts: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
     let names = parameters.iter().map(|(name, _)| *name);
     let parameters: Vec<(&str, &str)> = names.zip(texts.iter().map(String::as_str)).collect();
-    let mut pause = PAUSE_MIN;
-    let mut tried = 0;
+    let mut backoff = INITIAL_BACKOFF;
+    let mut attempts = 0;
     loop {
-        tried += 1;
+        attempts += 1;
         let failure = match connection.exchange(method, &path, &parameters, body) {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
-        let may_change =
-            matches!(&failure, Failure::Unreachable(_) | Failure::Refused { status: 429 | 502.., .. });
-        if !may_change || tried == TRIES_MAX || patience == Patience::None {
+        let is_retryable = matches!(
+            &failure,
+            RequestError::Unreachable(_) | RequestError::Rejected { status: 429 | 502.., .. }
+        );
+        if !is_retryable || attempts == MAX_ATTEMPTS || retry == RetryPolicy::Never {
             return Err(failure.to_string());
         }
-        std::thread::sleep(pause);
-        pause *= 2;
+        std::thread::sleep(backoff);
+        backoff *= 2;
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use tidemark_shell::connection::{Address, Connection, Target};
-use tidemark_shell::socket::Waiting;
+use tidemark_shell::socket::WaitHooks;
 
 use crate::Result;
 
@@ -103,7 +103,7 @@ impl Login {
             username: self.username.clone(),
             password: self.password.clone(),
         };
-        Ok(Connection::new(target, Waiting::default()))
+        Ok(Connection::new(target, WaitHooks::default()))
     }
 }
 

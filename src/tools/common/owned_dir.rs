@@ -13,9 +13,9 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
-use tidemark_engine::disk::uring::sync_folder;
+use tidemark_engine::disk::uring::sync_dir;
 
-use crate::{Result, named};
+use crate::{Result, with_path};
 
 /// The marker's content if the tool also created the directory, and may therefore remove it.
 const CREATED: &str = "tidemarkd created this directory.\n";
@@ -71,7 +71,7 @@ impl OwnedDirectory {
             files: anchored(&layout.files),
             directories: anchored(&layout.directories),
         };
-        let is_new = create_private_directory(path).map_err(named(path))?;
+        let is_new = create_private_directory(path).map_err(with_path(path))?;
         let listing = directory.list("")?;
         let marker = path.join(layout.marker);
         if fs::symlink_metadata(&marker).is_ok_and(|metadata| metadata.is_file()) {
@@ -86,8 +86,8 @@ impl OwnedDirectory {
             ));
         }
         let content = if is_new { CREATED } else { ADOPTED };
-        let mut file = File::create_new(&marker).map_err(named(&marker))?;
-        file.write_all(content.as_bytes()).and_then(|()| sync_folder(path)).map_err(named(&marker))?;
+        let mut file = File::create_new(&marker).map_err(with_path(&marker))?;
+        file.write_all(content.as_bytes()).and_then(|()| sync_dir(path)).map_err(with_path(&marker))?;
         Ok(directory)
     }
 
@@ -105,9 +105,9 @@ impl OwnedDirectory {
 
     fn walk(&self, below: &str, listing: &mut Listing) -> Result<()> {
         let path = self.path.join(below);
-        for entry in fs::read_dir(&path).map_err(named(&path))? {
-            let entry = entry.map_err(named(&path))?;
-            let kind = entry.file_type().map_err(named(&path))?;
+        for entry in fs::read_dir(&path).map_err(with_path(&path))? {
+            let entry = entry.map_err(with_path(&path))?;
+            let kind = entry.file_type().map_err(with_path(&path))?;
             let name = Path::new(below).join(entry.file_name()).to_string_lossy().into_owned();
             let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
             if kind.is_symlink() && self.link == Some(name.as_str()) {
@@ -135,7 +135,7 @@ impl OwnedDirectory {
         let listing = self.list(below)?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {
             let path = self.path.join(name);
-            fs::remove_file(&path).map_err(named(&path))?;
+            fs::remove_file(&path).map_err(with_path(&path))?;
         }
         let mut directories = listing.directories.iter().filter(|name| is_obsolete(name));
         directories.try_for_each(|name| remove_if_empty(&self.path.join(name)))
@@ -160,14 +160,14 @@ impl OwnedDirectory {
         }
         let marker = self.path.join(self.marker);
         let was_created = fs::read(&marker).is_ok_and(|content| content == CREATED.as_bytes());
-        fs::remove_file(&marker).map_err(named(&marker))?;
+        fs::remove_file(&marker).map_err(with_path(&marker))?;
         if was_created { remove_if_empty(&self.path) } else { Ok(()) }
     }
 }
 
 fn remove_if_empty(path: &Path) -> Result<()> {
     match fs::remove_dir(path) {
-        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(named(path)(error)),
+        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(with_path(path)(error)),
         _ => Ok(()),
     }
 }
@@ -191,6 +191,6 @@ pub fn private_file() -> OpenOptions {
 
 /// Writes a new file durably with mode 0600. Fails if it exists.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
-    let mut file = private_file().create_new(true).open(path).map_err(named(path))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(named(path))
+    let mut file = private_file().create_new(true).open(path).map_err(with_path(path))?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(with_path(path))
 }

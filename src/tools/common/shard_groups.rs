@@ -1,13 +1,13 @@
 //! Creates shard groups on the target that cover the source's time ranges.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{Command, Data, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::admin_client::Target;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
-pub struct Wanted {
+pub struct RequiredRange {
     pub database: String,
     pub policy: String,
     pub time: TimeRange,
@@ -15,22 +15,22 @@ pub struct Wanted {
 
 /// Creates a shard group for each uncovered part of `spans`. Returns metadata in which all of them are
 /// covered.
-pub fn cover(target: &Target, spans: &[Wanted]) -> Result<Data> {
+pub fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> Result<ClusterMeta> {
     loop {
-        let data = target.catalogue()?;
+        let data = target.metadata()?;
         let mut is_covered = true;
-        for Wanted { database, policy, time } in spans {
+        for RequiredRange { database, policy, time } in spans {
             let known = data.retention_policy(database, policy);
             let known =
                 known.ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
             for time in gaps(known, *time) {
                 is_covered = false;
                 let (database, retention_policy) = (database.clone(), policy.clone());
-                target.propose(&Command::CreateShardGroupOver {
+                target.propose(&Command::CreateShardGroupWithRange {
                     database,
                     retention_policy,
                     time,
-                    slices: 0,
+                    shards_per_node: 0,
                 })?;
             }
         }

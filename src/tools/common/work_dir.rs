@@ -5,40 +5,40 @@ use std::fs::{self, File, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use tidemark_engine::coded_struct;
-use tidemark_engine::disk::uring::sync_folder;
-use tidemark_engine::model::binary::{self, Coded};
+use tidemark_engine::binary_struct;
+use tidemark_engine::disk::uring::sync_dir;
+use tidemark_engine::model::binary::{self, BinaryCodec};
 
-use super::file_owner::{Owner, create_folder};
+use super::file_owner::{Owner, create_owned_dir};
 use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};
-use crate::{Result, named};
+use crate::{Result, with_path};
 
 /// The number and checksum of a measurement's imported values, and the number skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Moved {
+pub struct MeasurementTotals {
     pub measurement: Vec<u8>,
     pub values: u64,
     pub sum: u64,
-    pub left_out: u64,
+    pub skipped: u64,
 }
 
 /// The result of a completed import task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct TaskRecord {
     /// Fingerprint of the source files. The task runs again if it changes.
     pub fingerprint: u64,
-    pub measurements: Vec<Moved>,
+    pub measurements: Vec<MeasurementTotals>,
     /// Messages about data that could not be read.
     pub lost: Vec<String>,
     pub notes: Vec<String>,
     /// Total size of the new files.
     pub bytes: u64,
     /// Whether the source has values outside their shard group's time range.
-    pub has_strays: bool,
+    pub has_out_of_range: bool,
 }
 
-coded_struct!(Moved { measurement, values, sum, left_out });
-coded_struct!(Record { fingerprint, measurements, lost, notes, bytes, has_strays });
+binary_struct!(MeasurementTotals { measurement, values, sum, skipped });
+binary_struct!(TaskRecord { fingerprint, measurements, lost, notes, bytes, has_out_of_range });
 
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
@@ -48,22 +48,22 @@ pub struct PausedPolicy {
     pub policy: u64,
 }
 
-coded_struct!(PausedPolicy { cluster, policy });
+binary_struct!(PausedPolicy { cluster, policy });
 
-pub struct Work {
+pub struct WorkDir {
     directory: OwnedDirectory,
     /// The intended owner of any files left behind.
     owner: Option<Owner>,
     _lock: File,
 }
 
-impl Drop for Work {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         // Another user may resume the run. If this process is killed first, that user can still read and
         // replace the files.
         if let (Some(owner), Ok(listing)) = (self.owner, self.directory.list("")) {
             for name in listing.files.iter().chain(&listing.directories) {
-                let _ = owner.take(&self.path().join(name));
+                let _ = owner.chown(&self.path().join(name));
             }
         }
     }
@@ -80,17 +80,17 @@ fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
     // See `ImportTask::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not
     // match.
-    let piece = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
+    let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
         r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
-        format!(r"{piece}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
-        format!(r"({piece}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
+        format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
+        format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
     ];
     Layout {
         description: "Tidemark work directory",
         marker: MARKER,
         files: files.join("|"),
-        directories: format!(r"server|{piece}\.unpacked(/{ID})?"),
+        directories: format!(r"server|{task}\.unpacked(/{ID})?"),
         link: None,
         can_adopt: is_legacy,
     }
@@ -103,27 +103,27 @@ fn is_legacy(path: &Path, listing: &Listing) -> bool {
 }
 
 fn target_cluster(path: &Path) -> Option<u64> {
-    binary::whole(&fs::read(path.join(TARGET)).ok()?).ok()
+    binary::decode_exact(&fs::read(path.join(TARGET)).ok()?).ok()
 }
 
-impl Work {
+impl WorkDir {
     /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
-    pub fn open(folder: &Path) -> Result<Self> {
-        folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
-        let owner = Owner::of(folder);
-        let directory = OwnedDirectory::claim(folder, &layout())?;
-        let path = folder.join(LOCK);
-        let lock = private_file().create(true).open(&path).map_err(named(&path))?;
-        for path in [folder, &folder.join(MARKER), &path] {
-            owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+    pub fn open(dir: &Path) -> Result<Self> {
+        dir.parent().map_or(Ok(None), create_owned_dir).map_err(with_path(dir))?;
+        let owner = Owner::for_dir(dir);
+        let directory = OwnedDirectory::claim(dir, &layout())?;
+        let path = dir.join(LOCK);
+        let lock = private_file().create(true).open(&path).map_err(with_path(&path))?;
+        for path in [dir, &dir.join(MARKER), &path] {
+            owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(with_path(path))?;
         }
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, owner, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(format!(
                 "work directory {} is in use by another import, export or restore",
-                folder.display()
+                dir.display()
             )),
-            Err(TryLockError::Error(error)) => Err(named(&path)(error)),
+            Err(TryLockError::Error(error)) => Err(with_path(&path)(error)),
         }
     }
 
@@ -135,9 +135,9 @@ impl Work {
     pub fn begin(&self, cluster: u64) -> Result<()> {
         let is_same = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
-            let is_of_piece = name.starts_with(|first: char| first.is_ascii_digit());
+            let is_task_file = name.starts_with(|first: char| first.is_ascii_digit());
             let is_progress = name.ends_with(".record") || name.ends_with(".txt");
-            is_of_piece && !(is_same && is_progress)
+            is_task_file && !(is_same && is_progress)
         })?;
         // See `has_legacy_migration`.
         self.update_paused_policies(|_| {})?;
@@ -148,8 +148,8 @@ impl Work {
     /// its target but no paused policies, while later ones write that list first. Only a migration into a
     /// stopped server has a server log.
     pub fn has_legacy_migration(&self, cluster: u64) -> bool {
-        let lacks = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
-        target_cluster(self.path()) == Some(cluster) && lacks(PAUSED) && lacks("server.log")
+        let is_absent = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
+        target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")
     }
 
     /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
@@ -157,21 +157,21 @@ impl Work {
         self.directory.remove_subdirectory(name)
     }
 
-    pub fn record(&self, name: &str) -> Option<Record> {
-        binary::whole(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
+    pub fn record(&self, name: &str) -> Option<TaskRecord> {
+        binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
 
     /// Saves a task's record durably.
-    pub fn keep(&self, name: &str, record: &Record) -> Result<()> {
+    pub fn save_record(&self, name: &str, record: &TaskRecord) -> Result<()> {
         self.save(&format!("{name}.record"), record)
     }
 
     pub fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
         let path = self.path().join(PAUSED);
         match fs::read(&path) {
-            Ok(bytes) => binary::whole(&bytes).map_err(|error| named(&path)(error.0)),
+            Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| with_path(&path)(error.0)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(named(&path)(error)),
+            Err(error) => Err(with_path(&path)(error)),
         }
     }
 
@@ -182,28 +182,30 @@ impl Work {
         self.save(PAUSED, &paused)
     }
 
-    fn save(&self, name: &str, value: &impl Coded) -> Result<()> {
-        let (path, beside) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
-        let mut file = File::create(&beside).map_err(named(&beside))?;
-        file.write_all(&binary::bytes_of(value)).and_then(|()| file.sync_all()).map_err(named(&beside))?;
-        fs::rename(&beside, &path).and_then(|()| sync_folder(self.path())).map_err(named(&path))
+    fn save(&self, name: &str, value: &impl BinaryCodec) -> Result<()> {
+        let (path, temp_path) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
+        let mut file = File::create(&temp_path).map_err(with_path(&temp_path))?;
+        file.write_all(&binary::encode(value))
+            .and_then(|()| file.sync_all())
+            .map_err(with_path(&temp_path))?;
+        fs::rename(&temp_path, &path).and_then(|()| sync_dir(self.path())).map_err(with_path(&path))
     }
 
     /// Concatenates the tasks' skipped values into a new file at or next to `path`, and returns its path.
     /// Returns `None` if nothing was skipped.
-    pub fn gather_left_out(&self, pieces: &[String], path: &Path) -> Result<Option<PathBuf>> {
-        let parts = pieces.iter().map(|piece| self.path().join(format!("{piece}.txt")));
+    pub fn collect_skipped(&self, tasks: &[String], path: &Path) -> Result<Option<PathBuf>> {
+        let parts = tasks.iter().map(|task| self.path().join(format!("{task}.txt")));
         let parts: Vec<PathBuf> = parts.filter(|part| part.exists()).collect();
         if parts.is_empty() {
             return Ok(None);
         }
         let (mut all, path) = create_numbered(path)?;
-        self.owner.map_or(Ok(()), |owner| owner.take(&path)).map_err(named(&path))?;
+        self.owner.map_or(Ok(()), |owner| owner.chown(&path)).map_err(with_path(&path))?;
         for part in parts {
-            let mut part = File::open(&part).map_err(named(&part))?;
-            std::io::copy(&mut part, &mut all).map_err(named(&path))?;
+            let mut part = File::open(&part).map_err(with_path(&part))?;
+            std::io::copy(&mut part, &mut all).map_err(with_path(&path))?;
         }
-        all.sync_all().map_err(named(&path))?;
+        all.sync_all().map_err(with_path(&path))?;
         Ok(Some(path))
     }
 
@@ -226,7 +228,7 @@ fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
         match private_file().create_new(true).open(&candidate) {
             Ok(file) => return Ok((file, candidate)),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-            Err(error) => return Err(named(&candidate)(error)),
+            Err(error) => return Err(with_path(&candidate)(error)),
         }
         candidate = path.with_extension(format!("{number}.txt"));
     }

@@ -10,20 +10,20 @@ use std::process::ExitCode;
 
 use futures_lite::future::block_on;
 use tidemark_cli::{errln, out, outln};
-use tidemark_config::Effective;
-use tidemark_engine::compact::offline::whole_file;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_config::EffectiveConfig;
+use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::store::offline;
-use tidemark_meta::{Data, Privilege, SubscriptionMode};
+use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
-use super::backup::create::{catalogue_of, has_all};
-use super::common::admin_client::{Patience, Target};
+use super::backup::create::{check_complete, read_metadata};
+use super::common::admin_client::{RetryPolicy, Target};
 use super::common::args::Flags;
-use super::common::file_owner::{Owner, create_folder};
-use super::common::offline_server::OwnServer;
+use super::common::file_owner::{Owner, create_owned_dir};
+use super::common::offline_server::OfflineServer;
 use super::common::owned_dir::{create_private_directory, write_private};
-use super::common::work_dir::Work;
-use super::{Result, named};
+use super::common::work_dir::WorkDir;
+use super::{Result, with_path};
 use crate::tsm1::meta as theirs;
 
 const HELP: &str = "\
@@ -44,7 +44,7 @@ FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [da
 const BCRYPT_COST: u32 = 10;
 
 /// Runs `export-influxdb` and exits with 0 if nothing is missing.
-pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+pub fn export_influxdb(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
     let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
         Ok(Some(flags)) => flags,
         Ok(None) => {
@@ -53,14 +53,14 @@ pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> 
         }
         Err(error) => return failed(&error),
     };
-    let [folder] = flags.places.as_slice() else {
+    let [dir] = flags.places.as_slice() else {
         return failed("expected exactly one output directory, which must be new or empty");
     };
-    let moved = match flags.path("backup") {
-        Some(backup) => of_backup(&backup, folder),
-        None => of_server(folder, flags.path("config").or_else(found_config).as_deref()),
+    let result = match flags.path("backup") {
+        Some(backup) => export_backup(&backup, dir),
+        None => export_server(dir, flags.path("config").or_else(find_config).as_deref()),
     };
-    match moved {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => failed(&error),
@@ -73,11 +73,11 @@ fn failed(error: &str) -> ExitCode {
 }
 
 /// Exports a stopped single-node server. Returns whether the export is complete.
-fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
-    refuse_full(folder)?;
-    let config = Effective::load(config_path, |name| std::env::var(name).ok());
+fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
+    require_empty(dir)?;
+    let config = EffectiveConfig::load(config_path, |name| std::env::var(name).ok());
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-    let known = block_on(offline::read(PlainDisk::new(&*config.meta.dir), "journal"));
+    let known = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
     if known.data.nodes.len() > 1 {
         return Err(
             "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
@@ -85,48 +85,51 @@ fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
                 .to_owned(),
         );
     }
-    let work = Work::open(&config.data.dir.join("move-out"))?;
+    let work = WorkDir::open(&config.data.dir.join("move-out"))?;
     // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
     // cache.
-    let (server, connection) = OwnServer::start(config_path, &config, work.path())?;
+    let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
     let target = Target { connection };
-    let data = target.catalogue()?;
+    let data = target.metadata()?;
     let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
     for group in policies.flat_map(|policy| policy.live_groups()) {
-        group.shards.iter().try_for_each(|shard| target.files(group, shard, 0, Patience::Usual).map(drop))?;
+        group
+            .shards
+            .iter()
+            .try_for_each(|shard| target.snapshot_shard(group, shard, 0, RetryPolicy::Backoff).map(drop))?;
     }
     server.stop()?;
-    write(&data, &config.data.dir, work.path(), folder)?;
+    write(&data, &config.data.dir, work.path(), dir)?;
     work.remove().map(|()| true)
 }
 
-fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
-    refuse_full(folder)?;
-    let data = catalogue_of(backup)?;
-    let is_whole = has_all(backup, &data);
+fn export_backup(backup: &Path, dir: &Path) -> Result<bool> {
+    require_empty(dir)?;
+    let data = read_metadata(backup)?;
+    let is_complete = check_complete(backup, &data);
     // Put temporary files in the output directory, so that the backup is not modified.
-    create_output(folder)?;
-    let work = Work::open(&folder.join("on-the-way"))?;
-    write(&data, backup, work.path(), folder)?;
-    work.remove().map(|()| is_whole)
+    create_output(dir)?;
+    let work = WorkDir::open(&dir.join("on-the-way"))?;
+    write(&data, backup, work.path(), dir)?;
+    work.remove().map(|()| is_complete)
 }
 
-fn refuse_full(folder: &Path) -> Result<()> {
-    let is_empty = match fs::read_dir(folder) {
+fn require_empty(dir: &Path) -> Result<()> {
+    let is_empty = match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) if error.kind() == ErrorKind::NotFound => true,
-        Err(error) => return Err(named(folder)(error)),
+        Err(error) => return Err(with_path(dir)(error)),
     };
-    if is_empty { Ok(()) } else { Err(format!("{} is not empty", folder.display())) }
+    if is_empty { Ok(()) } else { Err(format!("{} is not empty", dir.display())) }
 }
 
 /// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.
-fn create_output(folder: &Path) -> Result<Option<Owner>> {
-    folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
-    let owner = Owner::of(folder);
-    for path in [folder, &folder.join("meta"), &folder.join("data")] {
-        create_private_directory(path).map_err(named(path))?;
-        owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+fn create_output(dir: &Path) -> Result<Option<Owner>> {
+    dir.parent().map_or(Ok(None), create_owned_dir).map_err(with_path(dir))?;
+    let owner = Owner::for_dir(dir);
+    for path in [dir, &dir.join("meta"), &dir.join("data")] {
+        create_private_directory(path).map_err(with_path(path))?;
+        owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(with_path(path))?;
     }
     Ok(owner)
 }
@@ -140,31 +143,31 @@ fn directory_name(name: &str) -> Result<&str> {
     }
 }
 
-fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> {
-    let owner = create_output(folder)?;
-    let scratch = std::path::absolute(scratch).map_err(named(scratch))?;
-    let written = write_values(data, root, &scratch.to_string_lossy(), folder)?;
+fn write(data: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
+    let owner = create_output(dir)?;
+    let scratch = std::path::absolute(scratch).map_err(with_path(scratch))?;
+    let written = write_values(data, root, &scratch.to_string_lossy(), dir)?;
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }
-    let (catalogue, locked_out) = catalogue(data)?;
-    write_private(&folder.join("meta/meta.db"), &catalogue.to_bytes())?;
+    let (metadata, locked_out) = to_influxdb_meta(data)?;
+    write_private(&dir.join("meta/meta.db"), &metadata.to_bytes())?;
     if !locked_out.is_empty() {
         outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
     }
-    owner.map_or(Ok(()), |owner| owner.take_all(folder)).map_err(named(folder))
+    owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(with_path(dir))
 }
 
 /// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
 /// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
 /// to `root`.
 pub fn write_values(
-    data: &Data,
+    data: &ClusterMeta,
     root: &Path,
     scratch: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Vec<(String, String, u64)>> {
-    let disk = PlainDisk::new(root);
+    let disk = BlockingDisk::new(root);
     let mut all = Vec::new();
     for database in &data.databases {
         for policy in &database.retention_policies {
@@ -172,20 +175,21 @@ pub fn write_values(
             for group in policy.live_groups() {
                 let mut files = Vec::new();
                 for shard in &group.shards {
-                    let own = format!("data/{}/{}", group.id, shard.id);
-                    let made = format!("{scratch}/{}.tsm", shard.id);
-                    let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
+                    let shard_path = format!("data/{}/{}", group.id, shard.id);
+                    let merged = format!("{scratch}/{}.tsm", shard.id);
+                    let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
+                        .map_err(|error| error.to_string())?;
                     files.extend(file);
                 }
-                let place = folder
+                let output_dir = dir
                     .join("data")
                     .join(directory_name(&database.name)?)
                     .join(directory_name(&policy.name)?)
                     .join(group.id.0.to_string());
-                fs::create_dir_all(&place).map_err(named(&place))?;
-                sum += block_on(tsm1_files::write(&disk, &files, &place))?;
-                for made in files.iter().filter(|file| !file.starts_with("data/")) {
-                    fs::remove_file(root.join(made)).map_err(named(root))?;
+                fs::create_dir_all(&output_dir).map_err(with_path(&output_dir))?;
+                sum += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
+                for merged in files.iter().filter(|file| !file.starts_with("data/")) {
+                    fs::remove_file(root.join(merged)).map_err(with_path(root))?;
                 }
             }
             all.push((database.name.clone(), policy.name.clone(), sum));
@@ -195,7 +199,7 @@ pub fn write_values(
 }
 
 /// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
+pub fn to_influxdb_meta(data: &ClusterMeta) -> Result<(theirs::InfluxMeta, Vec<String>)> {
     let mut locked_out = Vec::new();
     let mut users = Vec::new();
     for user in &data.users {
@@ -204,7 +208,7 @@ pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
             false => {
                 locked_out.push(user.name.clone());
                 // Hash a random password, which locks the account.
-                let unknown: [u8; 32] = std::array::from_fn(|_| fresh_byte());
+                let unknown: [u8; 32] = std::array::from_fn(|_| random_byte());
                 bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
             }
         };
@@ -227,14 +231,14 @@ pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
     let databases = data.databases.iter().map(|database| theirs::Database {
         name: database.name.clone(),
         default_policy: database.default_retention_policy.clone(),
-        policies: database.retention_policies.iter().map(|policy| policy_of(policy)).collect(),
+        policies: database.retention_policies.iter().map(|policy| to_influxdb_policy(policy)).collect(),
         continuous_queries: database
             .continuous_queries
             .iter()
             .map(|query| theirs::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
             .collect(),
     });
-    let catalogue = theirs::Catalogue {
+    let metadata = theirs::InfluxMeta {
         term: 1,
         index: data.index,
         cluster_id: data.cluster_id,
@@ -244,17 +248,17 @@ pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
         last_group_id: data.last_shard_group_id,
         last_shard_id: data.last_shard_group_id,
     };
-    Ok((catalogue, locked_out))
+    Ok((metadata, locked_out))
 }
 
 /// Returns a random byte derived from the standard library's hash keys.
-fn fresh_byte() -> u8 {
+fn random_byte() -> u8 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(0) as u8
 }
 
 /// Converts a retention policy. Each shard group gets a single shard with the group's id.
-fn policy_of(policy: &tidemark_meta::RetentionPolicyInfo) -> theirs::Policy {
+fn to_influxdb_policy(policy: &tidemark_meta::RetentionPolicyInfo) -> theirs::Policy {
     let groups = policy.live_groups().map(|group| theirs::Group {
         id: group.id.0,
         start: group.start,

@@ -6,16 +6,16 @@
 use std::path::{Path, PathBuf};
 
 use hashbrown::HashMap;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_engine::tsm::{
-    BlockCache, BlockEntry, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted,
+    BlockCache, BlockEntry, ColumnSelection, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader,
 };
 
 use crate::tsm1::key;
 use crate::tsm1::tsm_writer::TsmWriter;
-use crate::tsm1::wal::{Arrived, picked};
-use crate::{Result, named};
+use crate::tsm1::wal::{TimedValues, select_values};
+use crate::{Result, with_path};
 
 /// Maximum values held in memory, which determines how many fields are read together.
 const VALUES_MAX: u64 = 4 << 20;
@@ -24,33 +24,38 @@ const VALUES_MAX: u64 = 4 << 20;
 const FILE_BYTES_MAX: u64 = 1_500_000_000;
 
 /// Maximum number of output files open at once.
-const PILES_MAX: usize = 8;
+const MAX_OPEN_FILES: usize = 8;
 
-fn told(error: tidemark_engine::Error) -> String {
+fn to_message(error: tidemark_engine::Error) -> String {
     error.to_string()
 }
 
 /// An input file, positioned at a series.
-struct Lane {
-    reader: TsmReader<PlainDisk>,
+struct InputFile {
+    reader: TsmReader<BlockingDisk>,
     schema: std::rc::Rc<Schema>,
-    cursor: SeriesCursor<PlainDisk>,
+    cursor: SeriesCursor<BlockingDisk>,
     series: SeriesEntry,
-    is_over: bool,
+    is_exhausted: bool,
 }
 
-impl Lane {
-    async fn open(disk: &PlainDisk, path: &str) -> Result<Self> {
-        let reader = TsmReader::open(disk, path, BlockCache::new(0)).await.map_err(told)?;
-        let schema = reader.schema().await.map_err(told)?;
-        let mut lane =
-            Self { cursor: reader.walk(), reader, schema, series: SeriesEntry::default(), is_over: false };
-        lane.advance().await?;
-        Ok(lane)
+impl InputFile {
+    async fn open(disk: &BlockingDisk, path: &str) -> Result<Self> {
+        let reader = TsmReader::open(disk, path, BlockCache::new(0)).await.map_err(to_message)?;
+        let schema = reader.schema().await.map_err(to_message)?;
+        let mut input = Self {
+            cursor: reader.uncached_cursor(),
+            reader,
+            schema,
+            series: SeriesEntry::default(),
+            is_exhausted: false,
+        };
+        input.advance().await?;
+        Ok(input)
     }
 
     async fn advance(&mut self) -> Result<()> {
-        self.is_over = !self.cursor.next_into(&mut self.series).await.map_err(told)?;
+        self.is_exhausted = !self.cursor.next_into(&mut self.series).await.map_err(to_message)?;
         Ok(())
     }
 
@@ -58,7 +63,8 @@ impl Lane {
     fn fields(&self) -> Result<Vec<FieldId>> {
         let mut fields = Vec::new();
         for block in &self.series.blocks {
-            fields.extend(self.reader.summaries(block).map_err(told)?.iter().map(|column| column.field));
+            fields
+                .extend(self.reader.summaries(block).map_err(to_message)?.iter().map(|column| column.field));
         }
         fields.sort_unstable();
         fields.dedup();
@@ -95,21 +101,21 @@ impl Types {
 }
 
 /// The open output files, each with the last key written to it.
-struct Piles {
-    folder: PathBuf,
-    begun: u32,
+struct Tsm1Writers {
+    dir: PathBuf,
+    files_created: u32,
     open: Vec<(TsmWriter, Vec<u8>)>,
 }
 
-impl Piles {
+impl Tsm1Writers {
     /// Returns the index of a file that can accept a series starting at `first_key`. Starts a new file if
     /// that one is full or none fits.
     fn find(&mut self, first_key: &[u8]) -> Result<usize> {
         let fitting = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
         match fitting {
             Some(at) if self.open[at].0.bytes() < FILE_BYTES_MAX => Ok(at),
-            None if self.open.len() < PILES_MAX => {
-                let writer = self.begin()?;
+            None if self.open.len() < MAX_OPEN_FILES => {
+                let writer = self.create_file()?;
                 self.open.push((writer, Vec::new()));
                 Ok(self.open.len() - 1)
             }
@@ -121,23 +127,23 @@ impl Piles {
         }
     }
 
-    fn begin(&mut self) -> Result<TsmWriter> {
-        self.begun += 1;
-        let path = self.folder.join(format!("{:09}-000000001.tsm", self.begun));
-        TsmWriter::create(&path).map_err(named(&path))
+    fn create_file(&mut self) -> Result<TsmWriter> {
+        self.files_created += 1;
+        let path = self.dir.join(format!("{:09}-000000001.tsm", self.files_created));
+        TsmWriter::create(&path).map_err(with_path(&path))
     }
 
     fn replace(&mut self, at: usize) -> Result<()> {
-        let next = self.begin()?;
+        let next = self.create_file()?;
         let (full, _) = std::mem::replace(&mut self.open[at], (next, Vec::new()));
-        full.finish().map_err(named(&self.folder))
+        full.finish().map_err(with_path(&self.dir))
     }
 
-    fn add(&mut self, at: usize, key: &[u8], arrived: &Arrived) -> Result<()> {
-        if !self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))? {
+    fn add(&mut self, at: usize, key: &[u8], decoded: &TimedValues) -> Result<()> {
+        if !self.open[at].0.add(key, &decoded.times, &decoded.values).map_err(with_path(&self.dir))? {
             // The file has reached its block limit for this key, so continue in a new one.
             self.replace(at)?;
-            self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))?;
+            self.open[at].0.add(key, &decoded.times, &decoded.values).map_err(with_path(&self.dir))?;
         }
         self.open[at].1.clear();
         self.open[at].1.extend_from_slice(key);
@@ -146,73 +152,78 @@ impl Piles {
 
     fn finish(self) -> Result<()> {
         for (writer, _) in self.open {
-            writer.finish().map_err(named(&self.folder))?;
+            writer.finish().map_err(with_path(&self.dir))?;
         }
         Ok(())
     }
 }
 
 /// Converts `files`, one per shard, to InfluxDB TSM files in `dir`. Returns the number of values written.
-pub async fn write(disk: &PlainDisk, files: &[String], folder: &Path) -> Result<u64> {
-    let mut lanes = Vec::new();
+pub async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> Result<u64> {
+    let mut inputs = Vec::new();
     for file in files {
-        lanes.push(Lane::open(disk, file).await?);
+        inputs.push(InputFile::open(disk, file).await?);
     }
-    let mut piles = Piles { folder: folder.to_owned(), begun: 0, open: Vec::new() };
+    let mut writers = Tsm1Writers { dir: dir.to_owned(), files_created: 0, open: Vec::new() };
     let (mut written, mut key, mut types) = (0, Vec::new(), Types::default());
     loop {
-        let next =
-            lanes.iter_mut().filter(|lane| !lane.is_over).min_by(|a, b| a.series.key.cmp(&b.series.key));
-        let Some(lane) = next else { break };
-        let fields = lane.fields()?;
-        types.check(&lane.schema, &fields)?;
-        let rows: u64 = lane.series.blocks.iter().map(|block| u64::from(block.rows)).sum();
-        let together = usize::try_from((VALUES_MAX / rows.max(1)).max(1)).unwrap_or(usize::MAX);
-        let mut pile = None;
-        for fields in fields.chunks(together) {
-            let mut blocks = lane.series.blocks.as_slice();
+        let next = inputs
+            .iter_mut()
+            .filter(|input| !input.is_exhausted)
+            .min_by(|a, b| a.series.key.cmp(&b.series.key));
+        let Some(input) = next else { break };
+        let fields = input.fields()?;
+        types.check(&input.schema, &fields)?;
+        let rows: u64 = input.series.blocks.iter().map(|block| u64::from(block.rows)).sum();
+        let fields_per_pass = usize::try_from((VALUES_MAX / rows.max(1)).max(1)).unwrap_or(usize::MAX);
+        let mut writer_index = None;
+        for fields in fields.chunks(fields_per_pass) {
+            let mut blocks = input.series.blocks.as_slice();
             while !blocks.is_empty() {
-                let (columns, read) = read(&lane.reader, blocks, fields).await?;
+                let (columns, read) = read(&input.reader, blocks, fields).await?;
                 blocks = &blocks[read..];
-                for (field, arrived) in fields.iter().zip(columns) {
-                    if arrived.times.is_empty() {
+                for (field, decoded) in fields.iter().zip(columns) {
+                    if decoded.times.is_empty() {
                         continue;
                     }
-                    key::join_into(&lane.series.key, &lane.schema.fields[field.0 as usize].name, &mut key);
-                    let at = match pile {
+                    key::join_into(&input.series.key, &input.schema.fields[field.0 as usize].name, &mut key);
+                    let at = match writer_index {
                         Some(at) => at,
-                        None => *pile.insert(piles.find(&key)?),
+                        None => *writer_index.insert(writers.find(&key)?),
                     };
-                    piles.add(at, &key, &arrived)?;
-                    written += arrived.times.len() as u64;
+                    writers.add(at, &key, &decoded)?;
+                    written += decoded.times.len() as u64;
                 }
             }
         }
-        lane.advance().await?;
+        input.advance().await?;
     }
-    piles.finish()?;
+    writers.finish()?;
     Ok(written)
 }
 
 /// Reads `fields` from `blocks`, and returns the columns and the number of blocks read. A single field may
 /// stop early to bound memory; several fields are always read completely.
 async fn read(
-    reader: &TsmReader<PlainDisk>,
+    reader: &TsmReader<BlockingDisk>,
     blocks: &[BlockEntry],
     fields: &[FieldId],
-) -> Result<(Vec<Arrived>, usize)> {
+) -> Result<(Vec<TimedValues>, usize)> {
     let mut wanted = fields.to_vec();
     wanted.sort_unstable();
     let mut columns: Vec<Option<(Vec<i64>, Column)>> = vec![None; fields.len()];
     let (mut count, mut rows) = (0, 0);
     while count < blocks.len() && (rows < VALUES_MAX || fields.len() > 1) {
-        let run = reader.read_blocks(&blocks[count..], Wanted::Fields(&wanted)).await.map_err(told)?;
+        let run = reader
+            .read_blocks(&blocks[count..], ColumnSelection::Fields(&wanted))
+            .await
+            .map_err(to_message)?;
         count += run.len();
         for block in run {
             rows += block.times.len() as u64;
             for (field, column) in block.columns {
                 let Some(at) = fields.iter().position(|known| *known == field) else { continue };
-                let Arrived { times, values } = present(&block.times, column);
+                let TimedValues { times, values } = present(&block.times, column);
                 let column = Column { data: values, present: None };
                 match &mut columns[at] {
                     Some((_, known)) if known.field_type() != column.field_type() => {
@@ -227,22 +238,25 @@ async fn read(
             }
         }
     }
-    let arrived = |column: Option<(Vec<i64>, Column)>| match column {
-        Some((times, column)) => Arrived { times, values: column.data },
+    let decoded = |column: Option<(Vec<i64>, Column)>| match column {
+        Some((times, column)) => TimedValues { times, values: column.data },
         None => {
-            Arrived { times: Vec::new(), values: tidemark_engine::model::ColumnData::Boolean(Vec::new()) }
+            TimedValues { times: Vec::new(), values: tidemark_engine::model::ColumnData::Boolean(Vec::new()) }
         }
     };
-    Ok((columns.into_iter().map(arrived).collect(), count))
+    Ok((columns.into_iter().map(decoded).collect(), count))
 }
 
 /// Returns the non-null rows of a column.
-fn present(times: &[i64], column: Column) -> Arrived {
+fn present(times: &[i64], column: Column) -> TimedValues {
     match &column.present {
-        None => Arrived { times: times.to_vec(), values: column.data },
+        None => TimedValues { times: times.to_vec(), values: column.data },
         Some(bits) => {
             let at: Vec<usize> = bits.ones().collect();
-            Arrived { times: at.iter().map(|&at| times[at]).collect(), values: picked(&column.data, &at) }
+            TimedValues {
+                times: at.iter().map(|&at| times[at]).collect(),
+                values: select_values(&column.data, &at),
+            }
         }
     }
 }

@@ -16,13 +16,13 @@ use serde::Deserialize;
 
 use super::merged_input::Findings;
 use super::source::ShardFiles;
-use crate::common::work_dir::Work;
-use crate::tsm1::meta::{Catalogue, PortableCatalogue, legacy_catalogue};
-use crate::{Result, named};
+use crate::common::work_dir::WorkDir;
+use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
+use crate::{Result, with_path};
 
 /// The combined contents of the backups in a directory.
 pub struct Backups {
-    pub catalogue: Catalogue,
+    pub metadata: InfluxMeta,
     /// The archives of each shard, oldest first.
     pub shards: BTreeMap<u64, Vec<PathBuf>>,
     pub notes: Vec<String>,
@@ -54,9 +54,9 @@ struct ShardFile {
 }
 
 /// Reads the backups in a directory. Returns `None` if there are none.
-pub fn find(folder: &Path) -> Result<Option<Backups>> {
-    let mut names: Vec<String> = fs::read_dir(folder)
-        .map_err(named(folder))?
+pub fn find(dir: &Path) -> Result<Option<Backups>> {
+    let mut names: Vec<String> = fs::read_dir(dir)
+        .map_err(with_path(dir))?
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect();
@@ -64,11 +64,11 @@ pub fn find(folder: &Path) -> Result<Option<Backups>> {
     names.sort();
     let manifests: Vec<&String> = names.iter().filter(|name| name.ends_with(".manifest")).collect();
     if !manifests.is_empty() {
-        return portable(folder, &manifests).map(Some);
+        return portable(dir, &manifests).map(Some);
     }
     let is_meta = |name: &&String| name.strip_prefix("meta.").is_some_and(is_number);
     match names.iter().rfind(is_meta) {
-        Some(meta) => legacy(folder, meta, &names).map(Some),
+        Some(meta) => legacy(dir, meta, &names).map(Some),
         None => Ok(None),
     }
 }
@@ -77,37 +77,37 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn portable(folder: &Path, manifests: &[&String]) -> Result<Backups> {
+fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
     let (mut shards, mut notes, mut missing) = (BTreeMap::<u64, Vec<PathBuf>>::new(), Vec::new(), Vec::new());
-    let mut catalogue = None;
+    let mut metadata = None;
     for name in manifests {
-        let path = folder.join(name);
-        let text = fs::read(&path).map_err(named(&path))?;
-        let manifest: Manifest = serde_json::from_slice(&text).map_err(named(&path))?;
+        let path = dir.join(name);
+        let text = fs::read(&path).map_err(with_path(&path))?;
+        let manifest: Manifest = serde_json::from_slice(&text).map_err(with_path(&path))?;
         if manifest.limited {
             notes.push(format!("{name} is a partial backup; data that it excludes is not imported"));
         }
         for file in manifest.files.unwrap_or_default() {
-            let archive = folder.join(&file.file_name);
+            let archive = dir.join(&file.file_name);
             match archive.is_file() {
                 true => shards.entry(file.shard).or_default().push(archive),
                 false => missing
                     .push(format!("{}: file is listed in {name} but does not exist", archive.display())),
             }
         }
-        let path = folder.join(&manifest.meta.file_name);
-        let bytes = fs::read(&path).map_err(named(&path))?;
-        let read = PortableCatalogue::read(&bytes);
-        catalogue = Some(read.map_err(|error| format!("{}: {}", path.display(), error.0))?);
+        let path = dir.join(&manifest.meta.file_name);
+        let bytes = fs::read(&path).map_err(with_path(&path))?;
+        let read = PortableMeta::read(&bytes);
+        metadata = Some(read.map_err(|error| format!("{}: {}", path.display(), error.0))?);
     }
-    let catalogue = catalogue.ok_or_else(|| format!("{}: no backup found", folder.display()))?;
-    Ok(Backups { catalogue, shards, notes, missing }.with_note_of_several())
+    let metadata = metadata.ok_or_else(|| format!("{}: no backup found", dir.display()))?;
+    Ok(Backups { metadata, shards, notes, missing }.warn_if_merged())
 }
 
-fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
-    let path = folder.join(meta);
-    let bytes = fs::read(&path).map_err(named(&path))?;
-    let catalogue = legacy_catalogue(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))?;
+fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
+    let path = dir.join(meta);
+    let bytes = fs::read(&path).map_err(with_path(&path))?;
+    let metadata = read_legacy_meta(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))?;
     let mut shards = BTreeMap::<u64, Vec<PathBuf>>::new();
     for name in names.iter().filter(|name| !name.starts_with("meta.")) {
         // Database and policy names may contain dots, so parse the numbers from the end.
@@ -115,7 +115,7 @@ fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
         let number = parts.next().filter(|number| is_number(number));
         let shard = parts.next().and_then(|shard| shard.parse().ok());
         if let (Some(_), Some(shard), Some(_)) = (number, shard, parts.next()) {
-            shards.entry(shard).or_default().push(folder.join(name));
+            shards.entry(shard).or_default().push(dir.join(name));
         }
     }
     let mut notes = Vec::new();
@@ -124,11 +124,11 @@ fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
             "the backup contains no data: `influxd backup` without -database saves only metadata".to_owned(),
         );
     }
-    Ok(Backups { catalogue, shards, notes, missing: Vec::new() }.with_note_of_several())
+    Ok(Backups { metadata, shards, notes, missing: Vec::new() }.warn_if_merged())
 }
 
 impl Backups {
-    fn with_note_of_several(mut self) -> Self {
+    fn warn_if_merged(mut self) -> Self {
         if self.shards.values().any(|archives| archives.len() > 1) {
             self.notes
                 .push("merging several backups: data that was deleted between them may reappear".to_owned());
@@ -140,7 +140,7 @@ impl Backups {
 /// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
 pub struct Unpacked<'a> {
     pub shards: Vec<ShardFiles>,
-    work: &'a Work,
+    work: &'a WorkDir,
     /// The subdirectory of the work directory that holds the files.
     name: String,
 }
@@ -155,26 +155,26 @@ impl Drop for Unpacked<'_> {
 /// archives are recorded in `findings`.
 pub fn unpack<'a>(
     shards: &[ShardFiles],
-    work: &'a Work,
-    piece: &str,
+    work: &'a WorkDir,
+    task_name: &str,
     findings: &mut Findings,
 ) -> Result<Unpacked<'a>> {
-    let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{piece}.unpacked") };
+    let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{task_name}.unpacked") };
     for (at, shard) in unpacked.shards.iter_mut().enumerate() {
         if shard.archives.is_empty() {
             continue;
         }
-        let folder = work.path().join(&unpacked.name).join(at.to_string());
-        fs::create_dir_all(&folder).map_err(named(&folder))?;
+        let dir = work.path().join(&unpacked.name).join(at.to_string());
+        fs::create_dir_all(&dir).map_err(with_path(&dir))?;
         for archive in std::mem::take(&mut shard.archives) {
-            if let Err(error) = unpack_one(&archive, &folder) {
+            if let Err(error) = unpack_one(&archive, &dir) {
                 findings
                     .lost
                     .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
             }
         }
         let mut files: Vec<PathBuf> =
-            fs::read_dir(&folder).map_err(named(&folder))?.flatten().map(|entry| entry.path()).collect();
+            fs::read_dir(&dir).map_err(with_path(&dir))?.flatten().map(|entry| entry.path()).collect();
         files.retain(|path| path.extension().is_some_and(|ending| ending == "tsm"));
         files.sort();
         shard.tsm = files;
@@ -182,7 +182,7 @@ pub fn unpack<'a>(
     Ok(unpacked)
 }
 
-fn unpack_one(archive: &Path, folder: &Path) -> io::Result<()> {
+fn unpack_one(archive: &Path, dir: &Path) -> io::Result<()> {
     let file = BufReader::new(File::open(archive)?);
     let is_zipped = archive.extension().is_some_and(|ending| ending == "gz");
     let reader: Box<dyn Read> = if is_zipped { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
@@ -194,8 +194,8 @@ fn unpack_one(archive: &Path, folder: &Path) -> io::Result<()> {
         let Some(name) = path.file_name().filter(|_| entry.header().entry_type().is_file()) else { continue };
         let is_wanted = path.extension().is_some_and(|ending| ending == "tsm" || ending == "tombstone");
         if is_wanted {
-            let (place, length) = (folder.join(name), entry.size());
-            let copied = io::copy(&mut entry, &mut File::create(&place)?)?;
+            let (destination, length) = (dir.join(name), entry.size());
+            let copied = io::copy(&mut entry, &mut File::create(&destination)?)?;
             if copied != length {
                 return Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,

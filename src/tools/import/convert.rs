@@ -10,34 +10,34 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use smallvec::SmallVec;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{Column, TimeRange, series_key};
-use tidemark_engine::tsm::{BlockCache, FieldId, TsmReader, Wanted};
+use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
-use tidemark_meta::{Data, ShardGroupInfo};
+use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use super::archives::unpack;
-use super::fields::{Fields, Sum};
+use super::fields::{Checksum, Fields};
 use super::merged_input::{Findings, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
-use super::skipped::LeftOut;
+use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
 use crate::common::admin_client::Target;
-use crate::common::shard_writer::{FIELDS, SliceFile, Slices};
-use crate::common::work_dir::{Moved, Record, Work};
+use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
+use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::Window;
-use crate::{Result, named};
+use crate::{Result, with_path};
 
 /// Maximum number of findings of one kind that are reported individually.
-const TOLD_MAX: usize = 100;
+const MAX_REPORTED: usize = 100;
 
-pub struct Piece {
+pub struct ImportTask {
     pub group: SourceGroup,
     pub target: Arc<ShardGroupInfo>,
     pub time: TimeRange,
 }
 
-impl Piece {
+impl ImportTask {
     /// Returns the prefix for this task's work files.
     pub fn name(&self) -> String {
         format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
@@ -45,41 +45,41 @@ impl Piece {
 }
 
 /// Runs a task and records its result in the work directory.
-pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Result<Record> {
-    let (name, fingerprint) = (piece.name(), piece.group.fingerprint());
+pub fn convert(task: &ImportTask, target: &Target, data: &ClusterMeta, work: &WorkDir) -> Result<TaskRecord> {
+    let (name, fingerprint) = (task.name(), task.group.fingerprint());
     let mut findings = Findings::default();
     let scratch = work.path().join(&name);
-    let unpacked = unpack(&piece.group.shards, work, &name, &mut findings)?;
+    let unpacked = unpack(&task.group.shards, work, &name, &mut findings)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut findings)?;
-    let (mut fields, has_strays) = survey(&inputs, piece.time, piece.group.time());
-    let held = target.fields(&piece.target, &fields.definitions())?;
-    fields.settle(&held);
+    let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time());
+    let accepted = target.register_fields(&task.target, &fields.definitions())?;
+    fields.apply_types(&accepted);
 
-    let disk = PlainDisk::new(work.path());
-    let mut slices = Slices::new(disk.clone(), &name, piece.target.shards.len());
-    let left_path = work.path().join(format!("{name}.txt"));
-    let mut left_out = LeftOut::new(&left_path);
-    block_on(write(piece, &inputs, &mut fields, &mut slices, &mut left_out, &mut findings))?;
-    left_out.finish().map_err(named(&left_path))?;
-    let files = block_on(slices.finish())?;
-    block_on(compare(&disk, &files, &fields))?;
+    let disk = BlockingDisk::new(work.path());
+    let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
+    let skipped_path = work.path().join(format!("{name}.txt"));
+    let mut skipped = SkippedWriter::new(&skipped_path);
+    block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut findings))?;
+    skipped.finish().map_err(with_path(&skipped_path))?;
+    let files = block_on(writers.finish())?;
+    block_on(verify(&disk, &files, &fields))?;
 
     let mut bytes = 0;
     for file in &files {
         let path = work.path().join(&file.name);
-        bytes += std::fs::metadata(&path).map_err(named(&path))?.len();
+        bytes += std::fs::metadata(&path).map_err(with_path(&path))?.len();
         let id = series_key::hash(format!("{} {}", data.cluster_id, file.name).as_bytes());
-        target.send(&piece.target, &piece.target.shards[file.shard], id, &path)?;
+        target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
-    let record = Record {
+    let record = TaskRecord {
         fingerprint,
-        measurements: moved(&fields),
-        lost: few(findings.damages.iter().map(ToString::to_string).chain(findings.lost)),
-        notes: few(findings.notes.into_iter()),
+        measurements: measurement_totals(&fields),
+        lost: truncate_messages(findings.corruptions.iter().map(ToString::to_string).chain(findings.lost)),
+        notes: truncate_messages(findings.notes.into_iter()),
         bytes,
-        has_strays,
+        has_out_of_range,
     };
-    work.keep(&name, &record)?;
+    work.save_record(&name, &record)?;
     for file in &files {
         let _ = std::fs::remove_file(work.path().join(&file.name));
     }
@@ -87,92 +87,93 @@ pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Resu
 }
 
 /// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.
-fn few(all: impl Iterator<Item = String>) -> Vec<String> {
+fn truncate_messages(all: impl Iterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = all.collect();
-    if all.len() > TOLD_MAX {
-        let more = all.len() - TOLD_MAX;
-        all.truncate(TOLD_MAX);
+    if all.len() > MAX_REPORTED {
+        let more = all.len() - MAX_REPORTED;
+        all.truncate(MAX_REPORTED);
         all.push(format!("and {more} more in the same shard group"));
     }
     all
 }
 
-fn moved(fields: &Fields) -> Vec<Moved> {
-    let of_measurement = |measurement: &super::fields::Measurement| {
-        let mut sum = Sum::default();
-        measurement.fields.values().for_each(|state| sum.join(state.sum));
-        Moved {
+fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
+    let totals = |measurement: &super::fields::Measurement| {
+        let mut sum = Checksum::default();
+        measurement.fields.values().for_each(|state| sum.merge(state.sum));
+        MeasurementTotals {
             measurement: measurement.name.clone(),
             values: sum.values,
             sum: sum.sum,
-            left_out: measurement.fields.values().map(|state| state.left_out).sum(),
+            skipped: measurement.fields.values().map(|state| state.skipped).sum(),
         }
     };
-    fields.measurements.iter().map(of_measurement).collect()
+    fields.measurements.iter().map(totals).collect()
 }
 
 /// Collects the fields within `time`. Also returns whether any value is outside its shard group's time range.
-fn survey(inputs: &Inputs, time: TimeRange, of_group: TimeRange) -> (Fields, bool) {
+fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fields, bool) {
     let (mut fields, mut last, mut keys) = (Fields::default(), 0, KeyReader::default());
     // Discard findings here, because reading the values reports them again.
     let mut findings = Findings::default();
     let (mut walk, mut series) = (inputs.walk(&mut findings), Series::default());
-    let mut has_strays = false;
+    let mut has_out_of_range = false;
     // Adjacent series usually share a measurement, so cache its escaped and unescaped name.
-    let (mut sent, mut name) = (Vec::new(), Vec::new());
+    let (mut escaped, mut name) = (Vec::new(), Vec::new());
     while walk.next(&mut series, &mut findings) {
-        let is_known = !sent.is_empty()
-            && series.key.starts_with(&sent)
-            && matches!(series.key.get(sent.len()), None | Some(b','));
+        let is_known = !escaped.is_empty()
+            && series.key.starts_with(&escaped)
+            && matches!(series.key.get(escaped.len()), None | Some(b','));
         if !is_known {
             let Some(key) = keys.canonical(&series.key) else { continue };
             name = series_key::measurement(key).into_owned();
-            series_key::measurement_escaped(&series.key).clone_into(&mut sent);
-            if sent.last() == Some(&b'\\') {
+            series_key::measurement_escaped(&series.key).clone_into(&mut escaped);
+            if escaped.last() == Some(&b'\\') {
                 // The name may continue after an escaped comma.
-                sent.clear();
+                escaped.clear();
             }
         }
         for field in &series.fields {
-            has_strays |= field.parts.iter().any(|part| !part.values.are_within(of_group));
-            let of_part =
+            has_out_of_range |= field.parts.iter().any(|part| !part.values.are_within(group_range));
+            let input_and_type =
                 |part: &super::merged_input::Part<'_>| Some((part.input, part.values.type_within(time)?));
-            if let Some((input, field_type)) = field.parts.iter().rev().find_map(of_part) {
-                fields.measurement(&name, &mut last).note(&field.name, field_type, input);
+            if let Some((input, field_type)) = field.parts.iter().rev().find_map(input_and_type) {
+                fields.measurement(&name, &mut last).record_field(&field.name, field_type, input);
             }
         }
     }
-    (fields, has_strays)
+    (fields, has_out_of_range)
 }
 
 /// Converts every series in the task's time range and writes it to `writers`.
 async fn write(
-    piece: &Piece,
+    task: &ImportTask,
     inputs: &Inputs,
     fields: &mut Fields,
-    slices: &mut Slices,
-    left_out: &mut LeftOut,
+    writers: &mut ShardWriters,
+    skipped: &mut SkippedWriter,
     findings: &mut Findings,
 ) -> Result<()> {
     let (mut reader, mut keys, mut last) = (Reader::new(inputs), KeyReader::default(), 0);
-    let (mut walk, mut series, mut unfit) = (inputs.walk(findings), Series::default(), Vec::new());
+    let (mut walk, mut series, mut rejected) = (inputs.walk(findings), Series::default(), Vec::new());
     while walk.next(&mut series, findings) {
         let Some(key) = keys.canonical(&series.key) else {
             findings.lost.push(format!(
                 "{}: series key {:?} is not valid line protocol",
-                piece.group.name(),
+                task.group.name(),
                 String::from_utf8_lossy(&series.key)
             ));
             continue;
         };
         let (hash, name, mut is_begun) = (series_key::hash(key), series_key::measurement(key), false);
-        for span in series_reader::spans(&series, piece.time) {
+        for span in series_reader::spans(&series, task.time) {
             let measurement = fields.measurement(&name, &mut last);
-            let mut of_span = Vec::with_capacity(series.fields.len());
+            let mut span_columns = Vec::with_capacity(series.fields.len());
             for (nth, field) in series.fields.iter().enumerate() {
                 let Some(state) = measurement.fields.get_mut(&field.name) else { continue };
-                let mut arrived = reader.field(&series, field, span, state.field_type, &mut unfit, findings);
-                for (time, value) in unfit.drain(..) {
+                let mut decoded =
+                    reader.field(&series, field, span, state.field_type, &mut rejected, findings);
+                for (time, value) in rejected.drain(..) {
                     let reason = match value.field_type() == state.field_type {
                         true => "value is not a finite number".to_owned(),
                         false => format!(
@@ -180,56 +181,56 @@ async fn write(
                             state.field_type.name()
                         ),
                     };
-                    state.left_out += 1;
-                    let place = (key, field.name.as_slice(), time);
-                    let added = left_out.add(&piece.group, place, &value, &reason);
+                    state.skipped += 1;
+                    let point = (key, field.name.as_slice(), time);
+                    let added = skipped.add(&task.group, point, &value, &reason);
                     added.map_err(|error| format!("failed to write the skipped values file: {error}"))?;
                 }
-                if arrived.times.is_empty() {
+                if decoded.times.is_empty() {
                     continue;
                 }
-                let column = Column { data: arrived.values, present: None };
-                state.sum.add(hash, &arrived.times, &column);
-                arrived.values = column.data;
-                of_span.push((FieldId(nth as u32), arrived));
+                let column = Column { data: decoded.values, present: None };
+                state.sum.add(hash, &decoded.times, &column);
+                decoded.values = column.data;
+                span_columns.push((FieldId(nth as u32), decoded));
             }
-            if of_span.is_empty() {
+            if span_columns.is_empty() {
                 continue;
             }
             if !std::mem::replace(&mut is_begun, true) {
-                slices.begin(key, hash).await?;
+                writers.begin(key, hash).await?;
             }
-            let rows = series_reader::rows(of_span);
-            let named: SmallVec<[_; FIELDS]> = rows
+            let rows = series_reader::rows(span_columns);
+            let named: SmallVec<[_; INLINE_FIELDS]> = rows
                 .columns
                 .iter()
                 .map(|(field, column)| {
                     (series.fields[field.0 as usize].name.as_slice(), column.field_type(), column)
                 })
                 .collect();
-            slices.write(&rows.times, &named).await?;
+            writers.write(&rows.times, &named).await?;
         }
     }
     Ok(())
 }
 
 /// Reads the new files back and compares each field's count and checksum with the source.
-async fn compare(disk: &PlainDisk, files: &[SliceFile], fields: &Fields) -> Result<()> {
-    let mut found: HashMap<(Vec<u8>, Vec<u8>), Sum> = HashMap::new();
+async fn verify(disk: &BlockingDisk, files: &[ShardFile], fields: &Fields) -> Result<()> {
+    let mut found: HashMap<(Vec<u8>, Vec<u8>), Checksum> = HashMap::new();
     for file in files {
         read_back(disk, &file.name, &mut found).await.map_err(|error| error.to_string())?;
     }
     for measurement in &fields.measurements {
         for (field, state) in &measurement.fields {
-            let here = found.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
-            if here != state.sum {
+            let written = found.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
+            if written != state.sum {
                 return Err(format!(
                     "BUG: checksum mismatch for field {:?} of {:?}: {} values in the source, {} in \
                      the new files",
                     String::from_utf8_lossy(field),
                     String::from_utf8_lossy(&measurement.name),
                     state.sum.values,
-                    here.values
+                    written.values
                 ));
             }
         }
@@ -238,19 +239,19 @@ async fn compare(disk: &PlainDisk, files: &[SliceFile], fields: &Fields) -> Resu
 }
 
 async fn read_back(
-    disk: &PlainDisk,
+    disk: &BlockingDisk,
     name: &str,
-    found: &mut HashMap<(Vec<u8>, Vec<u8>), Sum>,
+    found: &mut HashMap<(Vec<u8>, Vec<u8>), Checksum>,
 ) -> tidemark_engine::Result<()> {
     let reader = TsmReader::open(disk, name, BlockCache::new(0)).await?;
     let schema = reader.schema().await?;
-    let mut sums = vec![Sum::default(); schema.fields.len()];
-    let (mut cursor, mut series) = (reader.walk(), Default::default());
+    let mut sums = vec![Checksum::default(); schema.fields.len()];
+    let (mut cursor, mut series) = (reader.uncached_cursor(), Default::default());
     while cursor.next_into(&mut series).await? {
         let hash = series_key::hash(&series.key);
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
-            let read = reader.read_blocks(blocks, Wanted::All).await?;
+            let read = reader.read_blocks(blocks, ColumnSelection::All).await?;
             for rows in &read {
                 for (field, column) in &rows.columns {
                     sums[field.0 as usize].add(hash, &rows.times, column);
@@ -261,7 +262,7 @@ async fn read_back(
     }
     for (field, sum) in schema.fields.iter().zip(sums) {
         let measurement = schema.measurements[field.measurement as usize].name.clone();
-        found.entry((measurement, field.name.clone())).or_default().join(sum);
+        found.entry((measurement, field.name.clone())).or_default().merge(sum);
     }
     Ok(())
 }
@@ -269,17 +270,18 @@ async fn read_back(
 /// Returns the timestamp of a value that is outside both its source group and all `covered` ranges.
 pub fn uncovered_time(
     group: &SourceGroup,
-    work: &Work,
-    piece: &str,
+    work: &WorkDir,
+    task: &str,
     covered: &[TimeRange],
 ) -> Result<Option<i64>> {
-    let unpacked = unpack(&group.shards, work, piece, &mut Findings::default())?;
-    let inputs = Inputs::open(&unpacked.shards, &work.path().join(piece), &mut Findings::default())?;
-    Ok(stray_time(&inputs, group.time(), covered))
+    let unpacked = unpack(&group.shards, work, task, &mut Findings::default())?;
+    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Findings::default())?;
+    Ok(find_uncovered_time(&inputs, group.time(), covered))
 }
 
-fn stray_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) -> Option<i64> {
-    let is_stray = |time: &i64| !span.contains(*time) && !covered.iter().any(|group| group.contains(*time));
+fn find_uncovered_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) -> Option<i64> {
+    let is_uncovered =
+        |time: &i64| !span.contains(*time) && !covered.iter().any(|group| group.contains(*time));
     let (mut findings, mut series) = (Findings::default(), Series::default());
     let (mut windows, mut times) = (HashMap::<usize, Window>::new(), Vec::new());
     let mut walk = inputs.walk(&mut findings);
@@ -291,21 +293,21 @@ fn stray_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) -> Option
                         if span.contains(entry.min_time) && span.contains(entry.max_time) {
                             continue;
                         }
-                        if let Some(time) = [entry.min_time, entry.max_time].into_iter().find(is_stray) {
+                        if let Some(time) = [entry.min_time, entry.max_time].into_iter().find(is_uncovered) {
                             return Some(time);
                         }
                         times.clear();
                         let window = windows.entry(part.input).or_default();
                         if inputs.times(part.input, entry, window, &mut times).is_ok()
-                            && let Some(time) = times.iter().copied().find(is_stray)
+                            && let Some(time) = times.iter().copied().find(is_uncovered)
                         {
                             return Some(time);
                         }
                     }
                 }
-                Values::Arrived(parts) => {
+                Values::Wal(parts) => {
                     let times = parts.iter().flat_map(|part| &part.times);
-                    if let Some(time) = times.copied().find(is_stray) {
+                    if let Some(time) = times.copied().find(is_uncovered) {
                         return Some(time);
                     }
                 }

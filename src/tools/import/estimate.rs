@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use super::source::SourceGroup;
-use crate::tsm1::Damage;
+use crate::tsm1::Corruption;
 use crate::tsm1::block::{Block, Decoder};
 use crate::tsm1::tsm_file::{TsmFile, Window};
 
@@ -15,35 +15,35 @@ const BLOCK_VALUES: u64 = 1000;
 const SAMPLES: u64 = 64;
 
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct Estimate {
     pub values: u64,
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
 }
 
-pub fn survey(groups: &[SourceGroup]) -> Survey {
-    let mut survey = Survey::default();
+pub fn estimate_size(groups: &[SourceGroup]) -> Estimate {
+    let mut estimate = Estimate::default();
     for path in groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm) {
-        match values_of(path) {
-            Ok(values) => survey.values += values,
-            Err(damage) => survey.damages.push(damage),
+        match estimate_values(path) {
+            Ok(values) => estimate.values += values,
+            Err(damage) => estimate.corruptions.push(damage),
         }
     }
-    survey
+    estimate
 }
 
-fn values_of(path: &Path) -> Result<u64, Damage> {
+fn estimate_values(path: &Path) -> Result<u64, Corruption> {
     let (file, mut window, mut times) = (TsmFile::open(path)?, Window::default(), Vec::new());
     let mut keys = file.keys();
-    let (mut whole, mut last, mut sampled) = (0, 0, 0);
+    let (mut full_blocks, mut last_blocks, mut sampled) = (0, 0, 0);
     while keys.next()? {
-        whole += keys.entries.len() as u64 - 1;
-        last += 1;
-        if let Some(entry) = keys.entries.last().filter(|_| last <= SAMPLES) {
+        full_blocks += keys.entries.len() as u64 - 1;
+        last_blocks += 1;
+        if let Some(entry) = keys.entries.last().filter(|_| last_blocks <= SAMPLES) {
             // Ignore corrupt blocks here, because the import reports them.
             let block = window.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
             let read = block.map(|block| Decoder::default().times(block.times, &mut times));
             sampled += u64::from(read.is_some_and(|read| read.is_ok()));
         }
     }
-    Ok(whole * BLOCK_VALUES + last * times.len() as u64 / sampled.max(1))
+    Ok(full_blocks * BLOCK_VALUES + last_blocks * times.len() as u64 / sampled.max(1))
 }

@@ -7,7 +7,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
 
 /// A value count and an order-independent checksum over series, timestamps and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Sum {
+pub struct Checksum {
     pub values: u64,
     pub sum: u64,
 }
@@ -16,19 +16,19 @@ pub struct Sum {
 const MIX_TIME: u64 = 0x9e37_79b9_7f4a_7c15;
 const MIX_VALUE: u64 = 0xd6e8_feb8_6659_fd93;
 
-impl Sum {
+impl Checksum {
     /// Adds a column of values from one series.
     pub fn add(&mut self, series: u64, times: &[i64], column: &Column) {
         if let Some(present) = &column.present {
             self.values += present.count() as u64;
             for at in present.ones() {
-                self.sum = self.sum.wrapping_add(mixed(series, times[at], bits_at(&column.data, at)));
+                self.sum = self.sum.wrapping_add(hash_point(series, times[at], bits_at(&column.data, at)));
             }
             return;
         }
         self.values += times.len() as u64;
         let mut sum = self.sum;
-        let mut each = |time: i64, bits: u64| sum = sum.wrapping_add(mixed(series, time, bits));
+        let mut each = |time: i64, bits: u64| sum = sum.wrapping_add(hash_point(series, time, bits));
         match &column.data {
             ColumnData::Float(values) => {
                 times.iter().zip(values).for_each(|(time, value)| each(*time, value.to_bits()));
@@ -41,16 +41,16 @@ impl Sum {
         self.sum = sum;
     }
 
-    pub fn join(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.values += other.values;
         self.sum = self.sum.wrapping_add(other.sum);
     }
 }
 
 #[inline(always)]
-fn mixed(series: u64, time: i64, bits: u64) -> u64 {
-    let place = (time as u64 ^ series).wrapping_mul(MIX_TIME);
-    let mixed = (bits ^ place ^ place >> 32).wrapping_mul(MIX_VALUE);
+fn hash_point(series: u64, time: i64, bits: u64) -> u64 {
+    let position = (time as u64 ^ series).wrapping_mul(MIX_TIME);
+    let mixed = (bits ^ position ^ position >> 32).wrapping_mul(MIX_VALUE);
     mixed ^ mixed >> 29
 }
 
@@ -71,8 +71,8 @@ pub struct FieldState {
     /// Index of the input that determined the type. Later inputs take precedence.
     input: usize,
     /// Checksum of the values read from the source.
-    pub sum: Sum,
-    pub left_out: u64,
+    pub sum: Checksum,
+    pub skipped: u64,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +105,7 @@ impl Fields {
     }
 
     pub fn definitions(&self) -> Vec<FieldDefinition> {
-        let of_measurement = |measurement: &Measurement| {
+        let definitions = |measurement: &Measurement| {
             let define = |(name, state): (&Vec<u8>, &FieldState)| FieldDefinition {
                 measurement: measurement.name.clone(),
                 field: name.clone(),
@@ -113,15 +113,15 @@ impl Fields {
             };
             measurement.fields.iter().map(define).collect::<Vec<_>>()
         };
-        let mut all: Vec<_> = self.measurements.iter().flat_map(of_measurement).collect();
+        let mut all: Vec<_> = self.measurements.iter().flat_map(definitions).collect();
         all.sort();
         all
     }
 
     /// Applies the field types that the server decided.
-    pub fn settle(&mut self, held: &[FieldDefinition]) {
+    pub fn apply_types(&mut self, accepted: &[FieldDefinition]) {
         let mut last = 0;
-        for definition in held {
+        for definition in accepted {
             let measurement = self.measurement(&definition.measurement, &mut last);
             if let Some(state) = measurement.fields.get_mut(&definition.field) {
                 state.field_type = definition.field_type;
@@ -132,12 +132,12 @@ impl Fields {
 
 impl Measurement {
     /// Records that an input contains a field of this type.
-    pub fn note(&mut self, field: &[u8], field_type: FieldType, input: usize) {
+    pub fn record_field(&mut self, field: &[u8], field_type: FieldType, input: usize) {
         match self.fields.get_mut(field) {
             Some(known) if known.input <= input => (known.field_type, known.input) = (field_type, input),
             Some(_) => {}
             None => {
-                let state = FieldState { field_type, input, sum: Sum::default(), left_out: 0 };
+                let state = FieldState { field_type, input, sum: Checksum::default(), skipped: 0 };
                 self.fields.insert(field.to_vec(), state);
             }
         }
@@ -151,16 +151,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sum_is_the_same_in_any_order_and_another_for_any_change() {
+    fn checksum_ignores_order_and_detects_changes() {
         let floats = |values: &[f64]| Column { data: ColumnData::Float(values.to_vec()), present: None };
         let sum = |series, times: &[i64], column: &Column| {
-            let mut sum = Sum::default();
+            let mut sum = Checksum::default();
             sum.add(series, times, column);
             sum
         };
         let all = sum(1, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0]));
         let mut parts = sum(1, &[7], &floats(&[3.0]));
-        parts.join(sum(1, &[5, 6], &floats(&[1.0, 2.0])));
+        parts.merge(sum(1, &[5, 6], &floats(&[1.0, 2.0])));
         assert_eq!(parts, all);
         let mut present = Bitmap::filled(4, true);
         present.set(1, false);

@@ -12,9 +12,9 @@ use super::source::ShardFiles;
 use crate::tsm1::block::{Block, Decoder};
 use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile, Window};
 use crate::tsm1::tsm_writer::TsmWriter;
-use crate::tsm1::wal::{Arrived, Cache, SegmentEnd};
-use crate::tsm1::{Damage, key, tombstone};
-use crate::{Result, named};
+use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
+use crate::tsm1::{Corruption, key, tombstone};
+use crate::{Result, with_path};
 
 /// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
 const WAL_BYTES_MAX: usize = 48 << 20;
@@ -25,7 +25,7 @@ type Deleted = HashMap<Vec<u8>, Vec<(i64, i64)>>;
 /// Problems found while reading a source.
 #[derive(Debug, Default)]
 pub struct Findings {
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     /// Data loss other than corruption at a known offset.
     pub lost: Vec<String>,
     pub notes: Vec<String>,
@@ -40,12 +40,12 @@ pub enum Input {
 pub struct Inputs {
     all: Vec<Input>,
     /// Temporary files spilled from the WAL, deleted on drop.
-    made: Vec<PathBuf>,
+    spill_files: Vec<PathBuf>,
 }
 
 impl Drop for Inputs {
     fn drop(&mut self) {
-        for path in &self.made {
+        for path in &self.spill_files {
             let _ = fs::remove_file(path);
         }
     }
@@ -54,15 +54,15 @@ impl Drop for Inputs {
 impl Inputs {
     /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
     pub fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
-        let mut inputs = Self { all: Vec::new(), made: Vec::new() };
+        let mut inputs = Self { all: Vec::new(), spill_files: Vec::new() };
         for shard in shards {
             for (path, tombstones) in shard.tsm.iter().zip(shard.tombstones()) {
                 match TsmFile::open(path) {
                     Ok(file) => {
-                        let deleted = deleted(&tombstones, findings)?;
+                        let deleted = read_tombstones(&tombstones, findings)?;
                         inputs.all.push(Input::File { file, deleted });
                     }
-                    Err(damage) => findings.damages.push(damage),
+                    Err(corruption) => findings.corruptions.push(corruption),
                 }
             }
             inputs.add_wal(&shard.wal, scratch, findings)?;
@@ -74,30 +74,30 @@ impl Inputs {
         let first = self.all.len();
         let mut cache = Cache::default();
         for path in segments {
-            let bytes = fs::read(path).map_err(named(path))?;
-            let made = &mut self.all[first..];
+            let bytes = fs::read(path).map_err(with_path(path))?;
+            let spilled = &mut self.all[first..];
             let added = cache.add(&bytes, |(key, from, to)| {
-                for input in made.iter_mut() {
+                for input in spilled.iter_mut() {
                     if let Input::File { deleted, .. } = input {
                         deleted.entry(key.to_vec()).or_default().push((from, to));
                     }
                 }
             });
             match added {
-                Ok(SegmentEnd::Whole) => {}
+                Ok(SegmentEnd::Complete) => {}
                 Ok(SegmentEnd::Torn { offset }) => findings.notes.push(format!(
                     "{}: the last entry is truncated at byte {offset}, probably by a crash; it was \
                      not acknowledged",
                     path.display()
                 )),
-                Err((offset, error)) => findings.damages.push(Damage {
+                Err((offset, error)) => findings.corruptions.push(Corruption {
                     path: path.clone(),
                     offset: offset as u64,
-                    what: error.0.to_owned(),
+                    reason: error.0.to_owned(),
                 }),
             }
             if cache.bytes > WAL_BYTES_MAX {
-                self.put_aside(std::mem::take(&mut cache), scratch)?;
+                self.spill(std::mem::take(&mut cache), scratch)?;
             }
         }
         if !cache.keys.is_empty() {
@@ -107,21 +107,21 @@ impl Inputs {
     }
 
     /// Writes cached WAL data to TSM files. A key whose type changed needs one file per run of the same type.
-    fn put_aside(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
+    fn spill(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
         let parts = cache.keys.values().map(Vec::len).max().unwrap_or(0);
         for part in 0..parts {
-            let path = scratch.with_extension(format!("wal{}", self.made.len()));
-            let mut writer = TsmWriter::create(&path).map_err(named(&path))?;
-            self.made.push(path.clone());
-            for (key, arrived) in &cache.keys {
-                let Some(arrived) = arrived.get(part) else { continue };
-                let Arrived { times, values } = arrived.in_order();
-                if !writer.add(key, &times, &values).map_err(named(&path))? {
+            let path = scratch.with_extension(format!("wal{}", self.spill_files.len()));
+            let mut writer = TsmWriter::create(&path).map_err(with_path(&path))?;
+            self.spill_files.push(path.clone());
+            for (key, run) in &cache.keys {
+                let Some(run) = run.get(part) else { continue };
+                let TimedValues { times, values } = run.sorted_and_deduplicated();
+                if !writer.add(key, &times, &values).map_err(with_path(&path))? {
                     return Err(format!("{}: the WAL has too many values for one series", path.display()));
                 }
             }
-            writer.finish().map_err(named(&path))?;
-            let file = TsmFile::open(&path).map_err(|damage| damage.to_string())?;
+            writer.finish().map_err(with_path(&path))?;
+            let file = TsmFile::open(&path).map_err(|corruption| corruption.to_string())?;
             self.all.push(Input::File { file, deleted: Deleted::new() });
         }
         Ok(())
@@ -142,20 +142,20 @@ impl Inputs {
         entry: &BlockEntry,
         window: &mut Window,
         out: &mut Vec<i64>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let Input::File { file, .. } = &self.all[input] else { return Ok(()) };
         let bytes = window.block(file, entry)?;
         let read = Block::open(bytes).and_then(|block| Decoder::default().times(block.times, out));
-        read.map_err(|error| Damage {
+        read.map_err(|error| Corruption {
             path: file.path().to_owned(),
             offset: entry.offset,
-            what: error.0.to_owned(),
+            reason: error.0.to_owned(),
         })
     }
 
     pub fn walk(&self, findings: &mut Findings) -> Walk<'_> {
         let cursors = self.all.iter().map(|input| match input {
-            Input::File { file, .. } => Cursor::File { keys: file.keys(), is_over: false },
+            Input::File { file, .. } => Cursor::File { keys: file.keys(), is_exhausted: false },
             Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
         });
         let mut walk = Walk { cursors: cursors.collect(), key: Vec::new() };
@@ -164,15 +164,15 @@ impl Inputs {
     }
 }
 
-fn deleted(path: &Path, findings: &mut Findings) -> Result<Deleted> {
+fn read_tombstones(path: &Path, findings: &mut Findings) -> Result<Deleted> {
     let mut deleted = Deleted::new();
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(deleted),
-        bytes => bytes.map_err(named(path))?,
+        bytes => bytes.map_err(with_path(path))?,
     };
     match tombstone::read(&bytes) {
         Ok(tombstones) => {
-            if tombstones.is_misread {
+            if tombstones.is_v2 {
                 findings.notes.push(format!(
                     "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may \
                      still show the deleted values; they are not imported",
@@ -183,24 +183,30 @@ fn deleted(path: &Path, findings: &mut Findings) -> Result<Deleted> {
                 deleted.entry(one.key).or_default().push((one.from, one.to));
             }
         }
-        Err(error) => findings.damages.push(Damage {
+        Err(error) => findings.corruptions.push(Corruption {
             path: path.to_owned(),
             offset: 0,
-            what: format!("{}; the values that this tombstone file deleted will reappear", error.0),
+            reason: format!("{}; the values that this tombstone file deleted will reappear", error.0),
         }),
     }
     Ok(deleted)
 }
 
 enum Cursor<'a> {
-    File { keys: Keys<'a>, is_over: bool },
-    Wal { rest: btree_map::Iter<'a, Vec<u8>, Vec<Arrived>>, next: Option<(&'a Vec<u8>, &'a Vec<Arrived>)> },
+    File {
+        keys: Keys<'a>,
+        is_exhausted: bool,
+    },
+    Wal {
+        rest: btree_map::Iter<'a, Vec<u8>, Vec<TimedValues>>,
+        next: Option<(&'a Vec<u8>, &'a Vec<TimedValues>)>,
+    },
 }
 
 impl<'a> Cursor<'a> {
     fn key(&self) -> Option<&[u8]> {
         match self {
-            Self::File { keys, is_over } => (!is_over).then_some(keys.key.as_slice()),
+            Self::File { keys, is_exhausted: is_over } => (!is_over).then_some(keys.key.as_slice()),
             Self::Wal { next, .. } => next.map(|(key, _)| key.as_slice()),
         }
     }
@@ -208,11 +214,11 @@ impl<'a> Cursor<'a> {
     /// Advances to the next key. A corrupt index ends the cursor.
     fn advance(&mut self, findings: &mut Findings) {
         match self {
-            Self::File { keys, is_over } => match keys.next() {
-                Ok(is_there) => *is_over = !is_there,
-                Err(damage) => {
+            Self::File { keys, is_exhausted: is_over } => match keys.next() {
+                Ok(has_key) => *is_over = !has_key,
+                Err(corruption) => {
                     *is_over = true;
-                    findings.damages.push(damage);
+                    findings.corruptions.push(corruption);
                 }
             },
             Self::Wal { rest, next } => *next = rest.next(),
@@ -224,7 +230,7 @@ impl<'a> Cursor<'a> {
             Self::File { keys, .. } => {
                 Values::Blocks { field_type: keys.field_type, entries: std::mem::take(&mut keys.entries) }
             }
-            Self::Wal { next, .. } => Values::Arrived(next.map_or(&[], |(_, arrived)| arrived.as_slice())),
+            Self::Wal { next, .. } => Values::Wal(next.map_or(&[], |(_, arrived)| arrived.as_slice())),
         }
     }
 }
@@ -236,7 +242,7 @@ pub enum Values<'a> {
         field_type: FieldType,
         entries: SmallVec<[BlockEntry; 1]>,
     },
-    Arrived(&'a [Arrived]),
+    Wal(&'a [TimedValues]),
 }
 
 pub struct Part<'a> {
@@ -287,7 +293,7 @@ impl<'a> Walk<'a> {
         series.clear();
         while let Some(least) = self.cursors.iter().filter_map(Cursor::key).min() {
             let split = key::split(least);
-            let is_known = split.is_some();
+            let has_field = split.is_some();
             match split {
                 Some((key, _)) if !series.fields.is_empty() && series.key != key => return true,
                 Some((key, field)) => {
@@ -306,7 +312,7 @@ impl<'a> Walk<'a> {
             self.key.extend_from_slice(least);
             for (input, cursor) in self.cursors.iter_mut().enumerate() {
                 if cursor.key() == Some(self.key.as_slice()) {
-                    if let Some(field) = series.fields.last_mut().filter(|_| is_known) {
+                    if let Some(field) = series.fields.last_mut().filter(|_| has_field) {
                         field.parts.push(Part { input, values: cursor.take() });
                     }
                     cursor.advance(findings);
@@ -324,9 +330,7 @@ impl Values<'_> {
             Self::Blocks { entries, .. } => {
                 entries.iter().all(|entry| span.contains(entry.min_time) && span.contains(entry.max_time))
             }
-            Self::Arrived(parts) => {
-                parts.iter().flat_map(|part| &part.times).all(|time| span.contains(*time))
-            }
+            Self::Wal(parts) => parts.iter().flat_map(|part| &part.times).all(|time| span.contains(*time)),
         }
     }
 
@@ -336,8 +340,8 @@ impl Values<'_> {
             Self::Blocks { field_type, entries } => {
                 entries.iter().any(|entry| overlaps(entry, span)).then_some(*field_type)
             }
-            Self::Arrived(parts) => {
-                let is_within = |part: &&Arrived| part.times.iter().any(|time| span.contains(*time));
+            Self::Wal(parts) => {
+                let is_within = |part: &&TimedValues| part.times.iter().any(|time| span.contains(*time));
                 parts.iter().rev().find(is_within).map(|part| part.values.field_type())
             }
         }

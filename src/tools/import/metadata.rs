@@ -6,15 +6,15 @@ use std::net::{ToSocketAddrs, UdpSocket};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{
-    Command, ContinuousQueryRun, Data, Privilege, RetentionPolicyChange, RetentionPolicySpec,
+    ClusterMeta, Command, ContinuousQueryRun, Privilege, RetentionPolicyChange, RetentionPolicySpec,
     SubscriptionMode,
 };
 
 use super::source::Source;
 use crate::Result;
 use crate::common::admin_client::Target;
-use crate::common::work_dir::{PausedPolicy, Work};
-use crate::tsm1::meta::{Catalogue, Database, Policy, User};
+use crate::common::work_dir::{PausedPolicy, WorkDir};
+use crate::tsm1::meta::{Database, InfluxMeta, Policy, User};
 
 /// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
@@ -27,17 +27,22 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn lose<T>(&mut self, what: &str, done: Result<T>) {
-        if let Err(error) = done {
-            self.lost.push(format!("{what}: {error}"));
+    fn record_failure<T>(&mut self, object: &str, result: Result<T>) {
+        if let Err(error) = result {
+            self.lost.push(format!("{object}: {error}"));
         }
     }
 }
 
 /// Creates databases, retention policies and users. `pause_retention` creates the policies with an infinite
 /// duration, so that nothing expires during an online import.
-pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool) -> Result<Outcome> {
-    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+pub fn create_schema(
+    source: &InfluxMeta,
+    target: &Target,
+    work: &WorkDir,
+    pause_retention: bool,
+) -> Result<Outcome> {
+    let (data, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
         let is_new = data.database(&database.name).is_none();
         if is_new {
@@ -45,10 +50,11 @@ pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool)
             target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
         }
         for policy in &database.policies {
-            let made = create_policy(&data, target, database, policy, is_new, is_resting, &mut outcome.notes);
-            let is_created =
-                made.map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
-            if is_created && is_resting && policy.duration != 0 {
+            let result =
+                create_policy(&data, target, database, policy, is_new, pause_retention, &mut outcome.notes);
+            let is_created = result
+                .map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
+            if is_created && pause_retention && policy.duration != 0 {
                 record_paused(target, work, &database.name, &policy.name)?;
             }
         }
@@ -59,15 +65,15 @@ pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool)
             continue;
         }
         let created = create_user(target, user);
-        outcome.lose(&format!("user {}", user.name), created);
+        outcome.record_failure(&format!("user {}", user.name), created);
     }
     Ok(outcome)
 }
 
 /// Records a policy after it was created. If the process is killed in between, the policy stays infinite and
 /// `-finish` reports it, which loses no data.
-fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> Result<()> {
-    let data = target.catalogue()?;
+fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
+    let data = target.metadata()?;
     let created = data.retention_policy(database, policy);
     let paused = created.map(|created| PausedPolicy { cluster: data.cluster_id, policy: created.id.0 });
     work.update_paused_policies(|all| all.extend(paused))
@@ -76,22 +82,22 @@ fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> 
 /// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
 /// so a policy counts as paused if it matches what `import-influxdb` creates and the source's duration would
 /// not expire a shard group that only the target has.
-pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &Work, now: i64) -> Result<()> {
-    let data = target.catalogue()?;
+pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &WorkDir, now: i64) -> Result<()> {
+    let data = target.metadata()?;
     if !work.has_legacy_migration(data.cluster_id) {
         return Ok(());
     }
     let mut paused = Vec::new();
-    for database in &source.catalogue.databases {
+    for database in &source.metadata.databases {
         for policy in database.policies.iter().filter(|policy| policy.duration != 0) {
             let Some(current) = data.retention_policy(&database.name, &policy.name) else { continue };
-            let moved = source
+            let imported = source
                 .groups
                 .iter()
                 .filter(|group| group.database == database.name && group.policy == policy.name);
             let has_own_history = current.live_groups().any(|own| {
                 let would_expire = own.end < now.saturating_sub(policy.duration);
-                would_expire && !moved.clone().any(|group| group.time().overlaps(&own.range()))
+                would_expire && !imported.clone().any(|group| group.time().overlaps(&own.range()))
             });
             if current.duration == 0
                 && current.shard_group_duration == policy.group_duration
@@ -106,15 +112,15 @@ pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &Work, now:
 
 /// Creates a retention policy unless it exists, and returns whether it did.
 fn create_policy(
-    data: &Data,
+    data: &ClusterMeta,
     target: &Target,
     database: &Database,
     policy: &Policy,
     is_new: bool,
-    is_resting: bool,
+    pause_retention: bool,
     notes: &mut Vec<String>,
 ) -> Result<bool> {
-    let wanted = if is_resting { 0 } else { policy.duration };
+    let wanted = if pause_retention { 0 } else { policy.duration };
     if let Some(known) = data.database(&database.name).and_then(|known| known.retention_policy(&policy.name))
     {
         if ![wanted, policy.duration].contains(&known.duration) {
@@ -167,8 +173,8 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
 
 /// Creates continuous queries and subscriptions, and resumes paused retention. The source has already
 /// computed the windows that ended before `computed_until`.
-pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: i64) -> Result<Outcome> {
-    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+pub fn finish(source: &InfluxMeta, target: &Target, work: &WorkDir, computed_until: i64) -> Result<Outcome> {
+    let (data, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
         let Some(known) = data.database(&database.name) else {
             outcome.lost.push(format!("database {} no longer exists", database.name));
@@ -185,14 +191,14 @@ pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: 
                     database: known.id,
                     name: query.name.clone(),
                     last_run: computed_until,
-                    due_again: Vec::new(),
+                    recompute: Vec::new(),
                     error: String::new(),
                 });
             }
-            outcome.lose(&format!("continuous query {} of {}", query.name, database.name), created);
+            outcome.record_failure(&format!("continuous query {} of {}", query.name, database.name), created);
         }
         if !runs.is_empty() {
-            target.propose(&Command::NoteContinuousQueryRuns { runs })?;
+            target.propose(&Command::RecordContinuousQueryRuns { runs })?;
         }
         for policy in &database.policies {
             let Some(info) = known.retention_policy(&policy.name) else { continue };
@@ -217,7 +223,7 @@ pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: 
                     },
                     destinations: subscription.destinations.clone(),
                 });
-                outcome.lose(&name, created);
+                outcome.record_failure(&name, created);
             }
         }
     }
@@ -228,8 +234,8 @@ pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: 
 /// duration would delete the target's own data.
 fn resume_retention(
     target: &Target,
-    work: &Work,
-    data: &Data,
+    work: &WorkDir,
+    data: &ClusterMeta,
     database: &str,
     policy: &Policy,
     notes: &mut Vec<String>,
@@ -263,16 +269,16 @@ fn resume_retention(
 
 /// Returns whether a subscription destination is the target itself, which would forward points in a loop.
 fn points_at(url: &str, target: &Target) -> bool {
-    let place = url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/');
-    let Ok(mut addresses) = place.to_socket_addrs() else { return false };
-    let known = &target.connection.target().address;
+    let host_port = url.split_once("://").map_or(url, |(_, host_port)| host_port).trim_end_matches('/');
+    let Ok(mut addresses) = host_port.to_socket_addrs() else { return false };
+    let server = &target.connection.target().address;
     match target.connection.target().unix {
         // The target is local and listens on the configured port.
         Some(_) => addresses.any(|address| {
-            u32::from(address.port()) == known.port && UdpSocket::bind((address.ip(), 0)).is_ok()
+            u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
         }),
         None => {
-            let own: Vec<_> = (known.host.as_str(), known.port as u16)
+            let own: Vec<_> = (server.host.as_str(), server.port as u16)
                 .to_socket_addrs()
                 .map(Iterator::collect)
                 .unwrap_or_default();

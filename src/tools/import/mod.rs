@@ -23,18 +23,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidemark_cli::{errln, out, outln};
-use tidemark_config::Effective;
+use tidemark_config::EffectiveConfig;
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{Command, Data, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::Result;
 use super::common::admin_client::Target;
 use super::common::args::{Flags, Login};
-use super::common::offline_server::OwnServer;
+use super::common::offline_server::OfflineServer;
 use super::common::progress;
-use super::common::shard_groups::{Wanted, cover};
-use super::common::work_dir::{Record, Work};
-use convert::{Piece, convert, uncovered_time};
+use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use super::common::work_dir::{TaskRecord, WorkDir};
+use convert::{ImportTask, convert, uncovered_time};
 use source::{Source, SourceGroup};
 
 const HELP: &str = "\
@@ -78,16 +78,16 @@ struct Options {
     /// The work directory.
     work: Option<PathBuf>,
     /// Print the summary and exit.
-    is_plan: bool,
+    is_dry_run: bool,
     /// Import only databases, retention policies and users.
-    is_catalogue: bool,
+    is_meta_only: bool,
     /// Start continuous queries, subscriptions and retention after an online import.
     is_finish: bool,
 }
 
 impl Options {
     /// Parses the arguments. Returns `None` if they request help.
-    fn read(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
+    fn read(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
         let with_value = [&["config", "work"][..], &Login::VALUES].concat();
         let switches = [&["catalogue", "finish", "plan"][..], &Login::SWITCHES].concat();
         let Some(flags) = Flags::read(arguments, &with_value, &switches)? else {
@@ -100,11 +100,11 @@ impl Options {
         };
         let options = Self {
             source: source.clone(),
-            config: flags.path("config").or_else(found_config),
+            config: flags.path("config").or_else(find_config),
             login: Login::of(&flags),
             work: flags.path("work"),
-            is_plan: flags.is_on("plan"),
-            is_catalogue: flags.is_on("catalogue"),
+            is_dry_run: flags.is_on("plan"),
+            is_meta_only: flags.is_on("catalogue"),
             is_finish: flags.is_on("finish"),
         };
         match options.is_finish && options.login.host.is_empty() {
@@ -118,19 +118,19 @@ impl Options {
 }
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
-const LEFT_OUT: &str = "left-out.txt";
+const SKIPPED_FILE: &str = "left-out.txt";
 
 /// Runs `import-influxdb` and exits with 0 if nothing is missing. `find_config` locates the default
 /// configuration file.
-pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
-    let moved = Options::read(arguments, found_config).and_then(|options| match options {
+pub fn import_influxdb(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
+    let result = Options::read(arguments, find_config).and_then(|options| match options {
         Some(options) => run(&options),
         None => {
             out!("{HELP}");
             Ok(true)
         }
     });
-    match moved {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -144,56 +144,56 @@ pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
 fn run(options: &Options) -> Result<bool> {
     let source = Source::open(&options.source)?;
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
-    if options.is_plan {
+    if options.is_dry_run {
         progress::plan(&source, None, workers);
         return Ok(true);
     }
-    let config = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let config = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-    let folder = match (&options.work, options.login.host.as_str()) {
-        (Some(folder), _) => folder.clone(),
+    let dir = match (&options.work, options.login.host.as_str()) {
+        (Some(dir), _) => dir.clone(),
         (None, "") => config.data.dir.join("move-in"),
         (None, _) => PathBuf::from("tidemark-move-in"),
     };
-    let work = Work::open(&folder)?;
+    let work = WorkDir::open(&dir)?;
     let (server, connection) = match options.login.host.is_empty() {
         true => {
-            let (server, connection) = OwnServer::start(options.config.as_deref(), &config, &folder)?;
+            let (server, connection) = OfflineServer::start(options.config.as_deref(), &config, &dir)?;
             (Some(server), connection)
         }
         false => (None, options.login.connection("")?),
     };
     let target = Target { connection };
-    let is_beside_writes = server.is_none();
+    let is_online = server.is_none();
     metadata::adopt_legacy_policies(&source, &target, &work, now_ns())?;
-    let mut is_whole = true;
-    if options.is_catalogue {
-        is_whole = tell(metadata::begin(&source.catalogue, &target, &work, is_beside_writes)?);
+    let mut is_complete = true;
+    if options.is_meta_only {
+        is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
     } else if !options.is_finish {
-        progress::plan(&source, Some(target.room()?), workers);
-        let moving = Move { source: &source, target: &target, work: &work, workers };
-        is_whole = moving.values(is_beside_writes, &folder)?;
+        progress::plan(&source, Some(target.free_space()?), workers);
+        let importer = Importer { source: &source, target: &target, work: &work, workers };
+        is_complete = importer.import_data(is_online, &dir)?;
     }
-    if !is_beside_writes && !options.is_catalogue || options.is_finish {
-        let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
-        is_whole &= tell(metadata::finish(&source.catalogue, &target, &work, computed_until)?);
-    } else if is_beside_writes {
+    if !is_online && !options.is_meta_only || options.is_finish {
+        let computed_until = if is_online { now_ns() } else { source.written_at };
+        is_complete &= print_outcome(metadata::finish(&source.metadata, &target, &work, computed_until)?);
+    } else if is_online {
         outln!(
             "continuous queries, subscriptions and retention are paused until you run `import-influxdb \
              -finish`"
         );
-        outln!("run it with the same work directory: {}", folder.display());
+        outln!("run it with the same work directory: {}", dir.display());
     }
     if let Some(server) = server {
         server.stop()?;
     }
-    if is_whole {
+    if is_complete {
         work.remove()?;
-        if !options.is_catalogue && !options.is_finish {
+        if !options.is_meta_only && !options.is_finish {
             outln!("import complete: everything was imported");
         }
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
 fn now_ns() -> i64 {
@@ -201,72 +201,80 @@ fn now_ns() -> i64 {
 }
 
 /// Prints the outcome of a metadata step. Returns whether nothing is missing.
-fn tell(outcome: metadata::Outcome) -> bool {
+fn print_outcome(outcome: metadata::Outcome) -> bool {
     outcome.notes.iter().for_each(|note| outln!("note: {note}"));
     outcome.lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
     outcome.lost.is_empty()
 }
 
-struct Move<'a> {
+struct Importer<'a> {
     source: &'a Source,
     target: &'a Target,
-    work: &'a Work,
+    work: &'a WorkDir,
     workers: usize,
 }
 
-impl Move<'_> {
+impl Importer<'_> {
     /// Imports the schema and all values. Returns whether nothing is missing.
-    fn values(&self, is_resting: bool, folder: &Path) -> Result<bool> {
+    fn import_data(&self, pause_retention: bool, dir: &Path) -> Result<bool> {
         let before = self.source.fingerprint();
-        self.work.begin(self.target.catalogue()?.cluster_id)?;
-        let mut is_whole = tell(metadata::begin(&self.source.catalogue, self.target, self.work, is_resting)?);
-        is_whole &= self.source.missing.is_empty();
+        self.work.begin(self.target.metadata()?.cluster_id)?;
+        let mut is_complete = print_outcome(metadata::create_schema(
+            &self.source.metadata,
+            self.target,
+            self.work,
+            pause_retention,
+        )?);
+        is_complete &= self.source.missing.is_empty();
         self.source.missing.iter().for_each(|missing| outln!("MISSING: {missing}"));
-        let filled = self.source.groups.iter().filter(|group| group.files().next().is_some());
-        let spans: Vec<Wanted> = filled
-            .map(|group| Wanted {
+        let non_empty = self.source.groups.iter().filter(|group| group.files().next().is_some());
+        let spans: Vec<RequiredRange> = non_empty
+            .map(|group| RequiredRange {
                 database: group.database.clone(),
                 policy: group.policy.clone(),
                 time: group.time(),
             })
             .collect();
-        let data = cover(self.target, &spans)?;
-        let mut pieces = Vec::new();
+        let data = ensure_shard_groups(self.target, &spans)?;
+        let mut tasks = Vec::new();
         for group in &self.source.groups {
             let Some(policy) = data.retention_policy(&group.database, &group.policy) else { continue };
-            pieces.extend(pieces_within(group, policy, group.time()));
+            tasks.extend(tasks_within(group, policy, group.time()));
         }
-        let mut done = self.convert(pieces, &data)?;
+        let mut done = self.run_tasks(tasks, &data)?;
 
-        let (strays, data) = self.strays(&done)?;
-        if !strays.is_empty() {
+        let (extra_tasks, data) = self.out_of_range_tasks(&done)?;
+        if !extra_tasks.is_empty() {
             outln!("importing values outside their shard group's time range:");
-            done.extend(self.convert(strays, &data)?);
+            done.extend(self.run_tasks(extra_tasks, &data)?);
         }
-        let names: Vec<String> = done.iter().map(|(piece, _)| piece.name()).collect();
-        let records: Vec<_> = done.into_iter().map(|(piece, record)| (piece.group, record)).collect();
-        is_whole &= !progress::table(&records);
-        let left_out = folder.with_file_name(format!(
-            "{}-{LEFT_OUT}",
-            folder.file_name().unwrap_or_default().to_string_lossy()
+        let names: Vec<String> = done.iter().map(|(task, _)| task.name()).collect();
+        let records: Vec<_> = done.into_iter().map(|(task, record)| (task.group, record)).collect();
+        is_complete &= !progress::table(&records);
+        let skipped_path = dir.with_file_name(format!(
+            "{}-{SKIPPED_FILE}",
+            dir.file_name().unwrap_or_default().to_string_lossy()
         ));
-        if let Some(path) = self.work.gather_left_out(&names, &left_out)? {
+        if let Some(path) = self.work.collect_skipped(&names, &skipped_path)? {
             outln!("skipped values and the reasons are listed in {}", path.display());
         }
         if self.source.fingerprint() != before {
             outln!("MISSING: the source changed during the import; stop influxd and run the import again");
-            is_whole = false;
+            is_complete = false;
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
     /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
-    fn strays(&self, done: &[(Piece, Record)]) -> Result<(Vec<Piece>, Data)> {
-        let mut data = self.target.catalogue()?;
-        let mut pieces = Vec::new();
+    fn out_of_range_tasks(
+        &self,
+        done: &[(ImportTask, TaskRecord)],
+    ) -> Result<(Vec<ImportTask>, ClusterMeta)> {
+        let mut data = self.target.metadata()?;
+        let mut tasks = Vec::new();
         let mut seen = Vec::new();
-        for (piece, _) in done.iter().filter(|(_, record)| record.has_strays) {
-            let group = &piece.group;
+        for (task, _) in done.iter().filter(|(_, record)| record.has_out_of_range) {
+            let group = &task.group;
             if seen.contains(&group.id) {
                 continue;
             }
@@ -277,37 +285,37 @@ impl Move<'_> {
                     format!("retention policy {}.{} no longer exists", group.database, group.policy)
                 })?;
                 let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
-                let Some(timestamp) = uncovered_time(group, self.work, &piece.name(), &covered)? else {
+                let Some(timestamp) = uncovered_time(group, self.work, &task.name(), &covered)? else {
                     let before = TimeRange::new(i64::MIN, group.start);
                     let after = TimeRange::new(group.end, i64::MAX);
-                    pieces.extend(pieces_within(group, policy, before));
-                    pieces.extend(pieces_within(group, policy, after));
+                    tasks.extend(tasks_within(group, policy, before));
+                    tasks.extend(tasks_within(group, policy, after));
                     break;
                 };
                 self.target.propose(&Command::CreateShardGroup {
                     database: group.database.clone(),
                     retention_policy: group.policy.clone(),
                     timestamp,
-                    slices: 0,
-                    silent: Vec::new(),
+                    shards_per_node: 0,
+                    unreachable: Vec::new(),
                 })?;
-                data = self.target.catalogue()?;
+                data = self.target.metadata()?;
             }
         }
-        Ok((pieces, data))
+        Ok((tasks, data))
     }
 
     /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records.
-    fn convert(&self, pieces: Vec<Piece>, data: &Data) -> Result<Vec<(Piece, Record)>> {
-        let all = pieces.len();
+    fn run_tasks(&self, tasks: Vec<ImportTask>, data: &ClusterMeta) -> Result<Vec<(ImportTask, TaskRecord)>> {
+        let all = tasks.len();
         let (jobs, waiting) = flume::unbounded();
-        let (results, finished) = flume::unbounded::<(Piece, Result<Record>, Duration)>();
+        let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskRecord>, Duration)>();
         let mut done = Vec::with_capacity(all);
-        for piece in pieces {
-            let known = self.work.record(&piece.name());
-            match known.filter(|record| record.fingerprint == piece.group.fingerprint()) {
-                Some(record) => done.push((piece, record)),
-                None => _ = jobs.send(piece),
+        for task in tasks {
+            let known = self.work.record(&task.name());
+            match known.filter(|record| record.fingerprint == task.group.fingerprint()) {
+                Some(record) => done.push((task, record)),
+                None => _ = jobs.send(task),
             }
         }
         drop(jobs);
@@ -319,24 +327,24 @@ impl Move<'_> {
             for _ in 0..self.workers.min(waiting.len()) {
                 let (waiting, results) = (waiting.clone(), results.clone());
                 scope.spawn(move || {
-                    while let Ok(piece) = waiting.try_recv() {
+                    while let Ok(task) = waiting.try_recv() {
                         let started = Instant::now();
-                        let converted = convert(&piece, self.target, data, self.work);
-                        let _ = results.send((piece, converted, started.elapsed()));
+                        let converted = convert(&task, self.target, data, self.work);
+                        let _ = results.send((task, converted, started.elapsed()));
                     }
                 });
             }
             drop(results);
-            while let Ok((piece, converted, took)) = finished.recv() {
+            while let Ok((task, converted, took)) = finished.recv() {
                 match converted {
                     Ok(record) => {
-                        progress::progress(done.len() + 1, all, &piece.group, &record, took);
-                        done.push((piece, record));
+                        progress::progress(done.len() + 1, all, &task.group, &record, took);
+                        done.push((task, record));
                     }
                     Err(error) => {
                         // Let running tasks finish, but start no more.
                         drop(waiting.drain());
-                        failed.get_or_insert(format!("{}: {error}", piece.group.name()));
+                        failed.get_or_insert(format!("{}: {error}", task.group.name()));
                     }
                 }
             }
@@ -349,14 +357,14 @@ impl Move<'_> {
 }
 
 /// Returns one task for each target shard group that overlaps `time`.
-fn pieces_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<Piece> {
+fn tasks_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<ImportTask> {
     if group.files().next().is_none() {
         return Vec::new();
     }
-    let piece = |target: &Arc<tidemark_meta::ShardGroupInfo>| Piece {
+    let task = |target: &Arc<tidemark_meta::ShardGroupInfo>| ImportTask {
         group: group.clone(),
         target: Arc::clone(target),
         time: target.range().intersect(&time),
     };
-    policy.groups_in(time).map(piece).collect()
+    policy.groups_in(time).map(task).collect()
 }

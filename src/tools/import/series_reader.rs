@@ -10,37 +10,37 @@ use tidemark_engine::tsm::{BlockRows, FieldId};
 use super::merged_input::{FieldParts, Findings, Input, Inputs, Series, Values, overlaps};
 use crate::tsm1::block::{Block, Decoder};
 use crate::tsm1::tsm_file::{BlockEntry, Window};
-use crate::tsm1::wal::{Arrived, picked};
-use crate::tsm1::{Damage, key};
+use crate::tsm1::wal::{TimedValues, select_values};
+use crate::tsm1::{Corruption, key};
 
 /// Bytes of blocks decoded at once. A larger series is read in several time ranges.
 const SPAN_BYTES: u64 = 4 << 20;
 
 /// Number of preceding column groups searched for identical timestamps. Fields written together are usually
 /// adjacent.
-const ALIKE_MAX: usize = 8;
+const MAX_GROUP_LOOKBACK: usize = 8;
 
 /// Integers up to this magnitude convert to `f64` exactly.
-const EXACT_MAX: u64 = 1 << 53;
+const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
 pub struct Reader<'a> {
     inputs: &'a Inputs,
     decoder: Decoder,
     windows: Vec<Window>,
     /// For each input, the decoded timestamps of the previous field's blocks.
-    known: Vec<Vec<KnownTimes>>,
+    time_cache: Vec<Vec<CachedTimes>>,
     key: Vec<u8>,
 }
 
 /// Decoded timestamps of a block. Fields that were written together have identical encoded timestamps.
 #[derive(Default)]
-struct KnownTimes {
+struct CachedTimes {
     bytes: Vec<u8>,
     times: Vec<i64>,
 }
 
 /// A timestamp and a value that cannot be stored as its field's type.
-pub type Unfit = (i64, Value);
+pub type RejectedValue = (i64, Value);
 
 impl<'a> Reader<'a> {
     pub fn new(inputs: &'a Inputs) -> Self {
@@ -48,7 +48,7 @@ impl<'a> Reader<'a> {
             inputs,
             decoder: Decoder::default(),
             windows: (0..inputs.count()).map(|_| Window::default()).collect(),
-            known: (0..inputs.count()).map(|_| Vec::new()).collect(),
+            time_cache: (0..inputs.count()).map(|_| Vec::new()).collect(),
             key: Vec::new(),
         }
     }
@@ -61,37 +61,38 @@ impl<'a> Reader<'a> {
         field: &FieldParts<'_>,
         span: TimeRange,
         wanted: FieldType,
-        unfit: &mut Vec<Unfit>,
+        rejected: &mut Vec<RejectedValue>,
         findings: &mut Findings,
-    ) -> Arrived {
-        let mut all = Arrived { times: Vec::new(), values: Column::empty(wanted).data };
+    ) -> TimedValues {
+        let mut all = TimedValues { times: Vec::new(), values: Column::empty(wanted).data };
         for part in &field.parts {
             match &part.values {
                 Values::Blocks { field_type, entries } => {
-                    let mut arrived = self.blocks(part.input, *field_type, entries, span, findings);
+                    let mut decoded = self.blocks(part.input, *field_type, entries, span, findings);
                     if let Input::File { deleted, .. } = self.inputs.get(part.input)
                         && !deleted.is_empty()
                     {
                         key::join_into(&series.key, &field.name, &mut self.key);
                         if let Some(spans) = deleted.get(&self.key) {
-                            let is_gone = |time| spans.iter().any(|(from, to)| (*from..=*to).contains(&time));
-                            arrived.retain(|time| !is_gone(time));
+                            let is_deleted =
+                                |time| spans.iter().any(|(from, to)| (*from..=*to).contains(&time));
+                            decoded.retain(|time| !is_deleted(time));
                         }
                     }
-                    join(&mut all, fit(arrived, wanted, unfit));
+                    append(&mut all, coerce(decoded, wanted, rejected));
                 }
-                Values::Arrived(parts) => {
+                Values::Wal(parts) => {
                     for part in *parts {
-                        let mut arrived = part.clone();
-                        arrived.retain(|time| span.contains(time));
-                        join(&mut all, fit(arrived, wanted, unfit));
+                        let mut decoded = part.clone();
+                        decoded.retain(|time| span.contains(time));
+                        append(&mut all, coerce(decoded, wanted, rejected));
                     }
                 }
             }
         }
         match all.times.windows(2).all(|pair| pair[0] < pair[1]) {
             true => all,
-            false => all.in_order(),
+            false => all.sorted_and_deduplicated(),
         }
     }
 
@@ -102,25 +103,25 @@ impl<'a> Reader<'a> {
         entries: &[BlockEntry],
         span: TimeRange,
         findings: &mut Findings,
-    ) -> Arrived {
-        let mut arrived = Arrived { times: Vec::new(), values: Column::empty(field_type).data };
+    ) -> TimedValues {
+        let mut decoded = TimedValues { times: Vec::new(), values: Column::empty(field_type).data };
         let mut is_within = true;
         for (nth, entry) in entries.iter().filter(|entry| overlaps(entry, span)).enumerate() {
             is_within &= entry.min_time >= span.start && entry.max_time < span.end;
-            let before = arrived.times.len();
-            if let Err(damage) = self.block(input, nth, entry, &mut arrived) {
-                findings.damages.push(damage);
+            let before = decoded.times.len();
+            if let Err(damage) = self.block(input, nth, entry, &mut decoded) {
+                findings.corruptions.push(damage);
                 let good: Vec<usize> = (0..before).collect();
-                arrived = Arrived {
-                    times: arrived.times[..before].to_vec(),
-                    values: picked(&arrived.values, &good),
+                decoded = TimedValues {
+                    times: decoded.times[..before].to_vec(),
+                    values: select_values(&decoded.values, &good),
                 };
             }
         }
         if !is_within {
-            arrived.retain(|time| span.contains(time));
+            decoded.retain(|time| span.contains(time));
         }
-        arrived
+        decoded
     }
 
     /// Decodes the `nth` block of a field and appends it to `out`.
@@ -129,76 +130,78 @@ impl<'a> Reader<'a> {
         input: usize,
         nth: usize,
         entry: &BlockEntry,
-        out: &mut Arrived,
-    ) -> Result<(), Damage> {
+        out: &mut TimedValues,
+    ) -> Result<(), Corruption> {
         let Input::File { file, .. } = self.inputs.get(input) else { return Ok(()) };
-        let told = |Malformed(what): Malformed| Damage {
+        let corrupt = |Malformed(what): Malformed| Corruption {
             path: file.path().to_owned(),
             offset: entry.offset,
-            what: what.to_owned(),
+            reason: what.to_owned(),
         };
-        let block = Block::open(self.windows[input].block(file, entry)?).map_err(told)?;
+        let block = Block::open(self.windows[input].block(file, entry)?).map_err(corrupt)?;
         if block.field_type != out.values.field_type() {
-            return Err(told(Malformed("block type does not match the index")));
+            return Err(corrupt(Malformed("block type does not match the index")));
         }
-        let (before, known) = (out.times.len(), &mut self.known[input]);
-        if known.len() <= nth {
-            known.resize_with(nth + 1, KnownTimes::default);
+        let (before, cached) = (out.times.len(), &mut self.time_cache[input]);
+        if cached.len() <= nth {
+            cached.resize_with(nth + 1, CachedTimes::default);
         }
-        let known = &mut known[nth];
-        if known.bytes == block.times {
-            out.times.extend_from_slice(&known.times);
+        let cached = &mut cached[nth];
+        if cached.bytes == block.times {
+            out.times.extend_from_slice(&cached.times);
         } else {
-            self.decoder.times(block.times, &mut out.times).map_err(told)?;
-            known.bytes.clear();
-            known.bytes.extend_from_slice(block.times);
-            known.times.clear();
-            known.times.extend_from_slice(&out.times[before..]);
+            self.decoder.times(block.times, &mut out.times).map_err(corrupt)?;
+            cached.bytes.clear();
+            cached.bytes.extend_from_slice(block.times);
+            cached.times.clear();
+            cached.times.extend_from_slice(&out.times[before..]);
         }
-        self.decoder.values(block.values, &mut out.values).map_err(told)?;
+        self.decoder.values(block.values, &mut out.values).map_err(corrupt)?;
         let times = &out.times[before..];
         if out.values.len() != out.times.len() {
-            return Err(told(Malformed("timestamp and value counts differ")));
+            return Err(corrupt(Malformed("timestamp and value counts differ")));
         }
         match (times.first(), times.last()) == (Some(&entry.min_time), Some(&entry.max_time)) {
             true => Ok(()),
-            false => Err(told(Malformed("block time range does not match the index"))),
+            false => Err(corrupt(Malformed("block time range does not match the index"))),
         }
     }
 }
 
 /// Appends `later` to `all`.
-fn join(all: &mut Arrived, mut later: Arrived) {
+fn append(all: &mut TimedValues, mut later: TimedValues) {
     if all.times.is_empty() {
         *all = later;
         return;
     }
-    let whole = |data| Column { data, present: None };
-    let mut joined = whole(std::mem::replace(&mut all.values, ColumnData::Boolean(Vec::new())));
-    joined.append(&whole(later.values));
+    let dense = |data| Column { data, present: None };
+    let mut joined = dense(std::mem::replace(&mut all.values, ColumnData::Boolean(Vec::new())));
+    joined.append(&dense(later.values));
     all.values = joined.data;
     all.times.append(&mut later.times);
 }
 
 /// Coerces values to `wanted`. Integers become floats if the conversion is exact. Other mismatched values and
 /// non-finite floats go to `rejected`.
-fn fit(arrived: Arrived, wanted: FieldType, unfit: &mut Vec<Unfit>) -> Arrived {
+fn coerce(decoded: TimedValues, wanted: FieldType, rejected: &mut Vec<RejectedValue>) -> TimedValues {
     let is_finite = |data: &ColumnData| match data {
         ColumnData::Float(values) => values.iter().all(|value| value.is_finite()),
         _ => true,
     };
-    if arrived.values.field_type() == wanted && is_finite(&arrived.values) {
-        return arrived;
+    if decoded.values.field_type() == wanted && is_finite(&decoded.values) {
+        return decoded;
     }
-    let column = Column { data: arrived.values, present: None };
+    let column = Column { data: decoded.values, present: None };
     let (mut times, mut fitting) = (Vec::new(), Column::empty(wanted));
-    for (at, time) in arrived.times.iter().enumerate() {
+    for (at, time) in decoded.times.iter().enumerate() {
         let Some(value) = column.get(at) else { continue };
         let value = match (value, wanted) {
-            (Value::Integer(value), FieldType::Float) if value.unsigned_abs() <= EXACT_MAX => {
+            (Value::Integer(value), FieldType::Float) if value.unsigned_abs() <= MAX_EXACT_INTEGER => {
                 Value::Float(value as f64)
             }
-            (Value::Unsigned(value), FieldType::Float) if value <= EXACT_MAX => Value::Float(value as f64),
+            (Value::Unsigned(value), FieldType::Float) if value <= MAX_EXACT_INTEGER => {
+                Value::Float(value as f64)
+            }
             (value, _) => value,
         };
         let is_storable = !matches!(value, Value::Float(value) if !value.is_finite());
@@ -206,23 +209,23 @@ fn fit(arrived: Arrived, wanted: FieldType, unfit: &mut Vec<Unfit>) -> Arrived {
             times.push(*time);
             fitting.push(Some(&value));
         } else {
-            unfit.push((*time, value));
+            rejected.push((*time, value));
         }
     }
-    Arrived { times, values: fitting.data }
+    TimedValues { times, values: fitting.data }
 }
 
 /// Joins per-field columns into rows.
-pub fn rows(mut fields: Vec<(FieldId, Arrived)>) -> BlockRows {
+pub fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
     if fields.len() == 1
-        && let Some((field, Arrived { times, values })) = fields.pop()
+        && let Some((field, TimedValues { times, values })) = fields.pop()
     {
         return BlockRows { times, columns: vec![(field, Column { data: values, present: None })] };
     }
     let mut groups: Vec<BlockRows> = Vec::new();
-    for (field, Arrived { times, values }) in fields {
+    for (field, TimedValues { times, values }) in fields {
         let column = (field, Column { data: values, present: None });
-        match groups.iter_mut().rev().take(ALIKE_MAX).find(|group| group.times == times) {
+        match groups.iter_mut().rev().take(MAX_GROUP_LOOKBACK).find(|group| group.times == times) {
             Some(group) => group.columns.push(column),
             None => groups.push(BlockRows { times, columns: vec![column] }),
         }
@@ -236,12 +239,12 @@ pub fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
         Values::Blocks { entries, .. } => {
             entries.iter().map(|entry| (entry.min_time, u64::from(entry.size))).collect()
         }
-        Values::Arrived(_) => Vec::new(),
+        Values::Wal(_) => Vec::new(),
     };
     let parts = || series.fields.iter().flat_map(|field| &field.parts);
     let bytes_of = |values: &Values<'_>| match values {
         Values::Blocks { entries, .. } => entries.iter().map(|entry| u64::from(entry.size)).sum(),
-        Values::Arrived(_) => 0,
+        Values::Wal(_) => 0,
     };
     if parts().map(|part| bytes_of(&part.values)).sum::<u64>() <= SPAN_BYTES {
         return smallvec![time];

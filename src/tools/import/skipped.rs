@@ -10,14 +10,14 @@ use tidemark_line_protocol::format::{put_field_key, put_value};
 use super::source::SourceGroup;
 
 /// Writes skipped values to a file, which is created on first use.
-pub struct LeftOut {
+pub struct SkippedWriter {
     path: PathBuf,
     file: Option<BufWriter<File>>,
     reason: String,
     line: Vec<u8>,
 }
 
-impl LeftOut {
+impl SkippedWriter {
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), file: None, reason: String::new(), line: Vec::new() }
     }
@@ -25,11 +25,11 @@ impl LeftOut {
     pub fn add(
         &mut self,
         group: &SourceGroup,
-        place: (&[u8], &[u8], i64),
+        point: (&[u8], &[u8], i64),
         value: &Value,
         reason: &str,
     ) -> io::Result<()> {
-        let (series, field, time) = place;
+        let (series, field, time) = point;
         if self.file.is_none() {
             let mut file = BufWriter::new(File::create(&self.path)?);
             writeln!(file, "# DML\n# CONTEXT-DATABASE:{}", group.database)?;

@@ -9,12 +9,12 @@ use std::{fs, io};
 use tidemark_engine::model::{TimeRange, series_key};
 
 use super::archives::{self, Backups};
-use crate::tsm1::meta::{Catalogue, Group};
-use crate::{Result, named};
+use crate::tsm1::meta::{Group, InfluxMeta};
+use crate::{Result, with_path};
 
 /// The metadata and shard files of an import source.
 pub struct Source {
-    pub catalogue: Catalogue,
+    pub metadata: InfluxMeta,
     pub groups: Vec<SourceGroup>,
     /// Notes for the operator.
     pub notes: Vec<String>,
@@ -45,7 +45,7 @@ pub struct ShardFiles {
 }
 
 /// InfluxDB's storage directories.
-struct Folders {
+struct Dirs {
     meta: PathBuf,
     data: PathBuf,
     wal: PathBuf,
@@ -75,9 +75,9 @@ impl SourceGroup {
         let mut text = Vec::new();
         for path in self.files().cloned().chain(self.shards.iter().flat_map(ShardFiles::tombstones)) {
             text.extend_from_slice(path.as_os_str().as_encoded_bytes());
-            if let Ok(about) = fs::metadata(&path) {
-                text.extend_from_slice(&about.len().to_be_bytes());
-                text.extend_from_slice(&modified_ns(&about).to_be_bytes());
+            if let Ok(file_info) = fs::metadata(&path) {
+                text.extend_from_slice(&file_info.len().to_be_bytes());
+                text.extend_from_slice(&modified_ns(&file_info).to_be_bytes());
             }
         }
         series_key::hash(&text)
@@ -98,20 +98,20 @@ impl Source {
     pub fn open(path: &Path) -> Result<Self> {
         let is_server = path.is_file() || path.join("meta/meta.db").is_file();
         if !is_server && let Some(backups) = archives::find(path)? {
-            return Ok(Self::of_backups(backups));
+            return Ok(Self::from_backups(backups));
         }
-        let folders = Folders::find(path)?;
-        let file = folders.meta.join("meta.db");
-        let bytes = fs::read(&file).map_err(named(&file))?;
-        let catalogue =
-            Catalogue::read(&bytes).map_err(|error| format!("{}: {}", file.display(), error.0))?;
+        let dirs = Dirs::find(path)?;
+        let file = dirs.meta.join("meta.db");
+        let bytes = fs::read(&file).map_err(with_path(&file))?;
+        let metadata =
+            InfluxMeta::read(&bytes).map_err(|error| format!("{}: {}", file.display(), error.0))?;
         let mut notes = Vec::new();
-        let mut found = folders.shards(&mut notes)?;
+        let mut found = dirs.shards(&mut notes)?;
         let mut groups = Vec::new();
-        for (database, policy, group) in live_groups(&catalogue) {
-            let place = |shard: u64| (database.to_owned(), policy.to_owned(), shard);
+        for (database, policy, group) in live_groups(&metadata) {
+            let shard_key = |shard: u64| (database.to_owned(), policy.to_owned(), shard);
             let shards: Vec<_> =
-                group.shards.iter().filter_map(|shard| found.remove(&place(shard.id))).collect();
+                group.shards.iter().filter_map(|shard| found.remove(&shard_key(shard.id))).collect();
             groups.push(SourceGroup {
                 database: database.to_owned(),
                 policy: policy.to_owned(),
@@ -126,12 +126,12 @@ impl Source {
                 notes.push(format!("skipped shard {database}/{policy}/{shard}, which is not in meta.db"));
             }
         }
-        Ok(Self::with(catalogue, groups, notes, Vec::new()))
+        Ok(Self::new(metadata, groups, notes, Vec::new()))
     }
 
-    fn of_backups(backups: Backups) -> Self {
-        let Backups { catalogue, mut shards, notes, missing } = backups;
-        let groups = live_groups(&catalogue).map(|(database, policy, group)| {
+    fn from_backups(backups: Backups) -> Self {
+        let Backups { metadata, mut shards, notes, missing } = backups;
+        let groups = live_groups(&metadata).map(|(database, policy, group)| {
             let archives = group.shards.iter().filter_map(|shard| shards.remove(&shard.id));
             let files = |archives| ShardFiles { archives, ..ShardFiles::default() };
             SourceGroup {
@@ -144,11 +144,11 @@ impl Source {
             }
         });
         let groups = groups.collect();
-        Self::with(catalogue, groups, notes, missing)
+        Self::new(metadata, groups, notes, missing)
     }
 
-    fn with(
-        catalogue: Catalogue,
+    fn new(
+        metadata: InfluxMeta,
         mut groups: Vec<SourceGroup>,
         notes: Vec<String>,
         missing: Vec<String>,
@@ -157,7 +157,7 @@ impl Source {
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let files = groups.iter().flat_map(SourceGroup::files);
         let written = files.filter_map(|path| Some(modified_ns(&fs::metadata(path).ok()?))).max();
-        Self { catalogue, groups, notes, missing, written_at: written.unwrap_or(0) }
+        Self { metadata, groups, notes, missing, written_at: written.unwrap_or(0) }
     }
 
     /// Returns a hash that changes if any source file changes.
@@ -166,8 +166,8 @@ impl Source {
     }
 }
 
-fn live_groups(catalogue: &Catalogue) -> impl Iterator<Item = (&str, &str, &Group)> {
-    catalogue.databases.iter().flat_map(|database| {
+fn live_groups(metadata: &InfluxMeta) -> impl Iterator<Item = (&str, &str, &Group)> {
+    metadata.databases.iter().flat_map(|database| {
         database.policies.iter().flat_map(|policy| {
             let live = policy.groups.iter().filter(|group| group.deleted_at == 0);
             live.map(|group| (database.name.as_str(), policy.name.as_str(), group))
@@ -175,15 +175,15 @@ fn live_groups(catalogue: &Catalogue) -> impl Iterator<Item = (&str, &str, &Grou
     })
 }
 
-fn modified_ns(about: &fs::Metadata) -> i64 {
-    let modified = about.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+fn modified_ns(file_info: &fs::Metadata) -> i64 {
+    let modified = file_info.modified().unwrap_or(SystemTime::UNIX_EPOCH);
     modified.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }
 
-impl Folders {
+impl Dirs {
     fn find(path: &Path) -> Result<Self> {
         if path.is_file() {
-            return Self::configured(path);
+            return Self::from_config(path);
         }
         let below = |name: &str| path.join(name);
         if !below("meta/meta.db").is_file() {
@@ -198,9 +198,9 @@ impl Folders {
 
     /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
     /// influxd.
-    fn configured(path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).map_err(named(path))?;
-        let table: toml::Table = text.parse().map_err(named(path))?;
+    fn from_config(path: &Path) -> Result<Self> {
+        let text = fs::read_to_string(path).map_err(with_path(path))?;
+        let table: toml::Table = text.parse().map_err(with_path(path))?;
         let find = |section: &str, key: &str| {
             let variable = format!("INFLUXDB_{section}_{key}").to_uppercase().replace('-', "_");
             let set = std::env::var(variable).ok().filter(|value| !value.is_empty());
@@ -219,9 +219,9 @@ impl Folders {
     fn shards(&self, notes: &mut Vec<String>) -> Result<BTreeMap<(String, String, u64), ShardFiles>> {
         let mut found: BTreeMap<_, ShardFiles> = BTreeMap::new();
         for (top, is_wal) in [(&self.data, false), (&self.wal, true)] {
-            for (database, folder) in entries(top)?.into_iter().filter(|(_, path)| path.is_dir()) {
-                for (policy, folder) in entries(&folder)?.into_iter().filter(|(name, _)| name != "_series") {
-                    for (name, path) in entries(&folder)? {
+            for (database, dir) in entries(top)?.into_iter().filter(|(_, path)| path.is_dir()) {
+                for (policy, dir) in entries(&dir)?.into_iter().filter(|(name, _)| name != "_series") {
+                    for (name, path) in entries(&dir)? {
                         let Ok(number) = name.parse::<u64>() else { continue };
                         if !path.is_dir() {
                             return Err(format!(
@@ -244,9 +244,9 @@ impl Folders {
 }
 
 /// Lists TSM files by name, which is oldest first. Includes files that influxd renamed to `.tsm.bad`.
-fn tsm_files(folder: &Path, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
+fn tsm_files(dir: &Path, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for (name, path) in entries(folder)? {
+    for (name, path) in entries(dir)? {
         if name.ends_with(".tsm.bad") {
             notes.push(format!(
                 "{}: influxd marked this file as corrupt; trying to import it anyway",
@@ -261,23 +261,23 @@ fn tsm_files(folder: &Path, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
 }
 
 /// Lists WAL segments in numeric order, which differs from name order starting at 100,000.
-fn segments(folder: &Path) -> Result<Vec<PathBuf>> {
+fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
     let number = |name: &str| name.strip_prefix('_')?.strip_suffix(".wal")?.parse::<u64>().ok();
     let mut files: Vec<_> =
-        entries(folder)?.into_iter().filter_map(|(name, path)| Some((number(&name)?, path))).collect();
+        entries(dir)?.into_iter().filter_map(|(name, path)| Some((number(&name)?, path))).collect();
     files.sort();
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 
 /// Lists a directory sorted by name. A missing directory counts as empty.
-fn entries(folder: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let listed = match fs::read_dir(folder) {
+fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let listed = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => listed.map_err(named(folder))?,
+        listed => listed.map_err(with_path(dir))?,
     };
     let mut all = Vec::new();
     for entry in listed {
-        let path = entry.map_err(named(folder))?.path();
+        let path = entry.map_err(with_path(dir))?.path();
         let name = path.file_name().unwrap_or_default().to_str();
         let name = name.ok_or_else(|| format!("{}: file name is not valid UTF-8", path.display()))?;
         all.push((name.to_owned(), path));

@@ -4,44 +4,48 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use futures_lite::future::block_on;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::versions::is_version;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
-use super::super::{Result, named};
+use super::super::{Result, with_path};
 use super::rows::Walk;
-use super::{Damages, rows};
+use super::{CorruptionLog, rows};
 
 /// Dumps a file and returns whether it is free of corruption.
 pub fn run(path: &Path, with_values: bool) -> Result<bool> {
-    let absolute = path.canonicalize().map_err(named(path))?;
+    let absolute = path.canonicalize().map_err(with_path(path))?;
     if !absolute.is_file() {
         return Err(format!("{}: expected a TSM file, found a directory", path.display()));
     }
-    let disk = PlainDisk::new(absolute.parent().unwrap_or(Path::new("/")));
+    let disk = BlockingDisk::new(absolute.parent().unwrap_or(Path::new("/")));
     let name = absolute.to_string_lossy();
     let mut out = BufWriter::new(io::stdout().lock());
-    let mut damages = Damages::default();
+    let mut corruptions = CorruptionLog::default();
     let written = block_on(async {
         let reader = match TsmReader::open(&disk, &name, BlockCache::new(0)).await {
             Ok(reader) => reader,
             Err(error) => {
-                damages.tell(error);
+                corruptions.report(error);
                 return Ok(());
             }
         };
         match with_values {
-            true => values(&reader, &mut out, &mut damages).await,
-            false => index(&reader, &mut out, &mut damages).await,
+            true => values(&reader, &mut out, &mut corruptions).await,
+            false => index(&reader, &mut out, &mut corruptions).await,
         }
     });
-    super::ended(written.and_then(|()| out.flush()))?;
-    Ok(damages.is_none())
+    super::ignore_broken_pipe(written.and_then(|()| out.flush()))?;
+    Ok(corruptions.is_empty())
 }
 
-async fn values(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut Damages) -> io::Result<()> {
+async fn values(
+    reader: &TsmReader<BlockingDisk>,
+    out: &mut dyn Write,
+    corruptions: &mut CorruptionLog,
+) -> io::Result<()> {
     let mut lines = Vec::new();
-    rows::each(reader, &mut |error| damages.tell(error), &mut |found| {
+    rows::for_each(reader, &mut |error| corruptions.report(error), &mut |found| {
         lines.clear();
         found.put_lines(|_| true, &mut lines);
         out.write_all(&lines)
@@ -49,7 +53,11 @@ async fn values(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mu
     .await
 }
 
-async fn index(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut Damages) -> io::Result<()> {
+async fn index(
+    reader: &TsmReader<BlockingDisk>,
+    out: &mut dyn Write,
+    corruptions: &mut CorruptionLog,
+) -> io::Result<()> {
     let meta = reader.meta();
     let time =
         |at| chrono::DateTime::from_timestamp_nanos(at).to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true);
@@ -66,18 +74,20 @@ async fn index(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut
         time(meta.max_time),
         if meta.is_cold { ", cold" } else { "" }
     )?;
-    let Some(mut walk) = Walk::begin(reader, &mut |error| damages.tell(error)).await else { return Ok(()) };
-    while walk.next(&mut |error| damages.tell(error)).await {
+    let Some(mut walk) = Walk::begin(reader, &mut |error| corruptions.report(error)).await else {
+        return Ok(());
+    };
+    while walk.next(&mut |error| corruptions.report(error)).await {
         let (schema, series) = (&*walk.schema, &walk.series);
         writeln!(out, "{}", String::from_utf8_lossy(&series.key))?;
         for block in &series.blocks {
-            let place = match block.is_inline {
+            let location = match block.is_inline {
                 true => "in the index".to_owned(),
                 false => format!("{} bytes at byte {}", block.data_length, block.data_at),
             };
             write!(
                 out,
-                "    {} to {}: {} rows, {place}",
+                "    {} to {}: {} rows, {location}",
                 time(block.min_time),
                 time(block.max_time),
                 block.rows
@@ -98,7 +108,7 @@ async fn index(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut
                 }
                 Err(error) => {
                     writeln!(out)?;
-                    damages.tell(error);
+                    corruptions.report(error);
                 }
             }
         }

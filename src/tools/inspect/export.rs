@@ -15,49 +15,49 @@ use flate2::write::GzEncoder;
 use futures_lite::future::block_on;
 use tidemark_cli::errln;
 use tidemark_engine::compact::file::file_name;
-use tidemark_engine::compact::offline::whole_file;
+use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::compact::tombstone::{Tombstone, masks};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
-use tidemark_shell::export::{policy_statement, put_context};
+use tidemark_shell::export::{policy_statement, write_context};
 use tidemark_shell::export_file::ExportFile;
 
-use super::super::{Result, named};
-use super::layout::{Place, Shard};
+use super::super::{Result, with_path};
+use super::layout::{DataLayout, Shard};
 use super::temp_dir::Scratch;
-use super::{Damages, rows, wal};
+use super::{CorruptionLog, rows, wal};
 
 /// Runs the export and returns whether the data is free of corruption.
-pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
+pub fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
     let scratch = Scratch::new()?;
-    if !place.is_backup {
-        wal::bring_into_files(place, &scratch.0)?;
+    if !layout.is_backup {
+        wal::replay_into_overlay(layout, &scratch.0)?;
     }
-    let shards = place.shards()?;
+    let shards = layout.shards()?;
     let mut file = match path.filter(|path| *path != Path::new("-")) {
         None => ExportFile::stdout(),
-        Some(path) => ExportFile::create(path).map_err(named(path))?,
+        Some(path) => ExportFile::create(path).map_err(with_path(path))?,
     };
     let mut out = BufWriter::with_capacity(1 << 20, &mut file);
-    let mut damages = Damages::default();
-    place.damages.iter().for_each(|damage| damages.tell(damage));
+    let mut corruptions = CorruptionLog::default();
+    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
     let written = match is_compressed {
-        false => all(place, &shards, &scratch, &mut out, &mut damages),
+        false => export_all(layout, &shards, &scratch, &mut out, &mut corruptions),
         true => {
             let mut zipped = GzEncoder::new(&mut out, Compression::fast());
-            let written = all(place, &shards, &scratch, &mut zipped, &mut damages);
+            let written = export_all(layout, &shards, &scratch, &mut zipped, &mut corruptions);
             written.and_then(|()| zipped.finish().map(drop))
         }
     };
     let written = written.and_then(|()| out.flush());
     drop(out);
-    super::ended(written.and_then(|()| commit(file, &damages)))?;
-    Ok(damages.is_none())
+    super::ignore_broken_pipe(written.and_then(|()| commit(file, &corruptions)))?;
+    Ok(corruptions.is_empty())
 }
 
-fn commit(file: ExportFile, damages: &Damages) -> io::Result<()> {
-    if damages.is_none() {
+fn commit(file: ExportFile, corruptions: &CorruptionLog) -> io::Result<()> {
+    if corruptions.is_empty() {
         return file.commit();
     }
     if let Some(path) = file.commit_incomplete()? {
@@ -66,15 +66,15 @@ fn commit(file: ExportFile, damages: &Damages) -> io::Result<()> {
     Ok(())
 }
 
-fn all(
-    place: &Place,
+fn export_all(
+    layout: &DataLayout,
     shards: &[Shard],
     scratch: &Scratch,
     out: &mut dyn Write,
-    damages: &mut Damages,
+    corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
     writeln!(out, "# DDL")?;
-    for database in &place.catalogue.databases {
+    for database in &layout.metadata.databases {
         writeln!(out, "CREATE DATABASE {}", quote_ident(&database.name))?;
         for policy in &database.retention_policies {
             let statement = policy_statement(
@@ -91,69 +91,73 @@ fn all(
     writeln!(out, "# DML")?;
     let mut context = None;
     for shard in shards {
-        let Some(known) = &shard.known else {
-            errln!("note: skipped {}, which is not in the metadata", shard.folder());
+        let Some(known) = &shard.parents else {
+            errln!("note: skipped {}, which is not in the metadata", shard.dir());
             continue;
         };
         if context != Some(known.policy.id) {
-            put_context(out, &known.database.name, &known.policy.name)?;
+            write_context(out, &known.database.name, &known.policy.name)?;
             context = Some(known.policy.id);
         }
-        let made = scratch.0.join(format!("{}.tsm", shard.id));
-        export_shard(place, shard, &made.to_string_lossy(), out, damages)?;
-        let _ = fs::remove_file(&made);
+        let merged = scratch.0.join(format!("{}.tsm", shard.id));
+        export_shard(layout, shard, &merged.to_string_lossy(), out, corruptions)?;
+        let _ = fs::remove_file(&merged);
     }
     Ok(())
 }
 
 /// Exports one shard. `merged` is the path for its compacted file.
 fn export_shard(
-    place: &Place,
+    layout: &DataLayout,
     shard: &Shard,
-    made: &str,
+    merged: &str,
     out: &mut dyn Write,
-    damages: &mut Damages,
+    corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
-    match block_on(whole_file(&place.disk, &shard.folder(), made)) {
+    match block_on(compact_to_single_file(&layout.disk, &shard.dir(), merged)) {
         Ok(None) => return Ok(()),
-        Ok(Some(file)) => return export_file(place, &file, &[], 0, out, damages),
+        Ok(Some(file)) => return export_file(layout, &file, &[], 0, out, corruptions),
         // Reading the files individually below reports the error.
         Err(tidemark_engine::Error::Corrupted { .. } | tidemark_engine::Error::Io { .. }) => {}
         Err(error) => return Err(io::Error::other(error.to_string())),
     }
-    let Some(manifest) = place.manifest(shard, damages) else { return Ok(()) };
+    let Some(manifest) = layout.manifest(shard, corruptions) else { return Ok(()) };
     let tombstones = manifest.compile_tombstones().unwrap_or_default();
     for file in &manifest.files {
-        let path = format!("{}/{}", shard.folder(), file_name(file.id));
-        export_file(place, &path, &tombstones, file.id, out, damages)?;
+        let path = format!("{}/{}", shard.dir(), file_name(file.id));
+        export_file(layout, &path, &tombstones, file.id, out, corruptions)?;
     }
     Ok(())
 }
 
 /// Writes the rows of a file that are not deleted.
 fn export_file(
-    place: &Place,
+    layout: &DataLayout,
     path: &str,
     tombstones: &[Rc<Tombstone>],
     id: u64,
     out: &mut dyn Write,
-    damages: &mut Damages,
+    corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
     let mut lines = Vec::new();
     block_on(async {
-        let reader = match TsmReader::open(&place.disk, path, BlockCache::new(0)).await {
+        let reader = match TsmReader::open(&layout.disk, path, BlockCache::new(0)).await {
             Ok(reader) => reader,
             Err(error) => {
-                damages.tell(place.place_of(&error));
+                corruptions.report(layout.describe_error(&error));
                 return Ok(());
             }
         };
-        rows::each(&reader, &mut |error| damages.tell(place.place_of(&error)), &mut |found| {
-            lines.clear();
-            let deleted: Vec<_> = masks(tombstones, id, found.key).map(|mask| mask.time).collect();
-            found.put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
-            out.write_all(&lines)
-        })
+        rows::for_each(
+            &reader,
+            &mut |error| corruptions.report(layout.describe_error(&error)),
+            &mut |found| {
+                lines.clear();
+                let deleted: Vec<_> = masks(tombstones, id, found.key).map(|mask| mask.time).collect();
+                found.put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
+                out.write_all(&lines)
+            },
+        )
         .await
     })
 }

@@ -6,28 +6,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_config::Effective;
+use tidemark_config::EffectiveConfig;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::store::offline;
-use tidemark_meta::{Data, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
-use super::super::backup::create::{CATALOGUE, catalogue_of};
-use super::super::{Result, named};
-use super::Damages;
+use super::super::backup::create::{METADATA_FILE, read_metadata};
+use super::super::{Result, with_path};
+use super::CorruptionLog;
 
 /// The directories and metadata of a stopped server or a backup.
-pub struct Place {
+pub struct DataLayout {
     /// Holds `data/<group>/<shard>`.
     pub root: PathBuf,
-    pub disk: PlainDisk,
-    pub catalogue: Arc<Data>,
+    pub disk: BlockingDisk,
+    pub metadata: Arc<ClusterMeta>,
     pub is_backup: bool,
     /// True unless a database or retention policy filter was applied.
-    is_whole: bool,
+    is_unfiltered: bool,
     /// Corruption found in the metadata or during WAL replay.
-    pub damages: Vec<String>,
+    pub corruptions: Vec<String>,
     /// Prevents a server from starting during the inspection.
     _lock: Option<File>,
 }
@@ -36,13 +36,13 @@ pub struct Place {
 #[derive(Debug, Clone)]
 pub struct Shard {
     /// `None` if the shard is not in the metadata.
-    pub known: Option<Known>,
+    pub parents: Option<ShardParents>,
     pub group: u64,
     pub id: u64,
 }
 
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct ShardParents {
     pub database: Arc<DatabaseInfo>,
     pub policy: Arc<RetentionPolicyInfo>,
     pub group: Arc<ShardGroupInfo>,
@@ -50,38 +50,36 @@ pub struct Known {
 
 impl Shard {
     /// Returns the shard's directory, relative to the root.
-    pub fn folder(&self) -> String {
+    pub fn dir(&self) -> String {
         format!("data/{}/{}", self.group, self.id)
     }
 
     /// Returns `database.policy` for display.
     pub fn policy(&self) -> String {
-        match &self.known {
+        match &self.parents {
             Some(known) => format!("{}.{}", known.database.name, known.policy.name),
             None => "(not in metadata)".to_owned(),
         }
     }
 }
 
-impl Place {
-    pub fn open(folder: Option<&Path>, config: Option<&Path>) -> Result<Self> {
-        if let Some(folder) = folder {
-            if folder.join(CATALOGUE).is_file() {
-                return Ok(Self::of_backup(folder));
+impl DataLayout {
+    pub fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
+        if let Some(dir) = dir {
+            if dir.join(METADATA_FILE).is_file() {
+                return Ok(Self::open_backup(dir));
             }
             // The meta directory is either inside the data directory or next to it.
-            let beside = folder.parent().unwrap_or(Path::new("."));
-            let meta = [folder, beside].map(|folder| folder.join("meta"));
+            let parent = dir.parent().unwrap_or(Path::new("."));
+            let meta = [dir, parent].map(|dir| dir.join("meta"));
             let meta = meta.into_iter().find(|meta| meta.join("journal").is_dir());
-            let is_data = folder.join("data").is_dir() || folder.join("wal").exists();
+            let is_data = dir.join("data").is_dir() || dir.join("wal").exists();
             return match meta.filter(|_| is_data) {
-                Some(meta) => Self::of_server(folder, &meta),
-                None => {
-                    Err(format!("{} is neither a backup nor a server's data directory", folder.display()))
-                }
+                Some(meta) => Self::open_server(dir, &meta),
+                None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
             };
         }
-        let config = Effective::load(config, |name| std::env::var(name).ok());
+        let config = EffectiveConfig::load(config, |name| std::env::var(name).ok());
         let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
         if !config.meta.dir.join("journal").is_dir() {
             return Err(format!(
@@ -89,66 +87,66 @@ impl Place {
                 config.meta.dir.display()
             ));
         }
-        Self::of_server(&config.data.dir, &config.meta.dir)
+        Self::open_server(&config.data.dir, &config.meta.dir)
     }
 
-    fn of_backup(folder: &Path) -> Self {
-        let (data, damages) = match catalogue_of(folder) {
+    fn open_backup(dir: &Path) -> Self {
+        let (data, corruptions) = match read_metadata(dir) {
             Ok(data) => (data, Vec::new()),
-            Err(damage) => (Data::default(), vec![damage]),
+            Err(damage) => (ClusterMeta::default(), vec![damage]),
         };
         Self {
-            root: folder.to_owned(),
-            disk: PlainDisk::new(folder),
-            catalogue: Arc::new(data),
+            root: dir.to_owned(),
+            disk: BlockingDisk::new(dir),
+            metadata: Arc::new(data),
             is_backup: true,
-            is_whole: true,
-            damages,
+            is_unfiltered: true,
+            corruptions,
             _lock: None,
         }
     }
 
-    fn of_server(folder: &Path, meta: &Path) -> Result<Self> {
-        let path = folder.join("lock");
+    fn open_server(dir: &Path, meta: &Path) -> Result<Self> {
+        let path = dir.join("lock");
         let lock = match File::open(&path) {
             Ok(lock) => Some(lock),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(named(&path)(error)),
+            Err(error) => return Err(with_path(&path)(error)),
         };
         match lock.as_ref().map_or(Ok(()), File::try_lock_shared) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(format!(
                     "a server is running on {}; stop it, or inspect a backup instead",
-                    folder.display()
+                    dir.display()
                 ));
             }
-            Err(TryLockError::Error(error)) => return Err(named(&path)(error)),
+            Err(TryLockError::Error(error)) => return Err(with_path(&path)(error)),
         }
         let journal = "journal";
-        let read = block_on(offline::read(PlainDisk::new(meta), journal));
-        let told = |what: String| format!("{}: {what}", meta.display());
-        let mut damages: Vec<String> =
-            read.report.damages.iter().map(|damage| told(damage_text(damage))).collect();
-        damages.extend(read.error.map(|error| told(error.to_string())));
+        let read = block_on(offline::read(BlockingDisk::new(meta), journal));
+        let describe = |what: String| format!("{}: {what}", meta.display());
+        let mut corruptions: Vec<String> =
+            read.report.corruptions.iter().map(|damage| describe(describe_corruption(damage))).collect();
+        corruptions.extend(read.error.map(|error| describe(error.to_string())));
         Ok(Self {
-            root: folder.to_owned(),
-            disk: PlainDisk::new(folder),
-            catalogue: read.data,
+            root: dir.to_owned(),
+            disk: BlockingDisk::new(dir),
+            metadata: read.data,
             is_backup: false,
-            is_whole: true,
-            damages,
+            is_unfiltered: true,
+            corruptions,
             _lock: lock,
         })
     }
 
     /// Restricts the metadata to a database and retention policy. An empty name matches all.
-    pub fn choose(&mut self, database: &str, policy: &str) -> Result<()> {
+    pub fn filter(&mut self, database: &str, policy: &str) -> Result<()> {
         if database.is_empty() && policy.is_empty() {
             return Ok(());
         }
-        self.is_whole = false;
-        let data = Arc::make_mut(&mut self.catalogue);
+        self.is_unfiltered = false;
+        let data = Arc::make_mut(&mut self.metadata);
         data.databases.retain(|known| database.is_empty() || known.name == database);
         if data.databases.is_empty() {
             return Err(format!("database not found: {database}"));
@@ -164,28 +162,28 @@ impl Place {
 
     /// Returns the shards on disk, ordered by policy and time. Shards that are not in the metadata come last.
     pub fn shards(&self) -> Result<Vec<Shard>> {
-        let mut folders = BTreeSet::new();
-        for group in self.numbers("data")? {
-            for shard in self.numbers(&format!("data/{group}"))? {
-                folders.insert((group, shard));
+        let mut dirs = BTreeSet::new();
+        for group in self.numeric_entries("data")? {
+            for shard in self.numeric_entries(&format!("data/{group}"))? {
+                dirs.insert((group, shard));
             }
         }
         let mut shards = self.known_shards();
         shards.retain(|shard| {
-            let is_there = folders.remove(&(shard.group, shard.id));
-            let is_live = shard.known.as_ref().is_some_and(|known| known.group.deleted_at.is_none());
+            let is_on_disk = dirs.remove(&(shard.group, shard.id));
+            let is_live = shard.parents.as_ref().is_some_and(|known| known.group.deleted_at.is_none());
             // A backup must contain every live shard. A server has only the shards that it owns and has
             // flushed.
-            is_there || self.is_backup && is_live
+            is_on_disk || self.is_backup && is_live
         });
-        let unknown = folders.into_iter().filter(|_| self.is_whole);
-        shards.extend(unknown.map(|(group, id)| Shard { known: None, group, id }));
+        let unknown = dirs.into_iter().filter(|_| self.is_unfiltered);
+        shards.extend(unknown.map(|(group, id)| Shard { parents: None, group, id }));
         Ok(shards)
     }
 
     /// Returns the numeric entry names of a directory in ascending order, or none if it does not exist.
-    pub fn numbers(&self, folder: &str) -> Result<Vec<u64>> {
-        let entries = block_on(self.disk.list(folder)).map_err(|error| error.to_string())?;
+    pub fn numeric_entries(&self, dir: &str) -> Result<Vec<u64>> {
+        let entries = block_on(self.disk.list(dir)).map_err(|error| error.to_string())?;
         let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
         numbers.sort_unstable();
         Ok(numbers)
@@ -194,17 +192,17 @@ impl Place {
     /// Returns all shards in the metadata, whether or not they are on disk.
     pub fn known_shards(&self) -> Vec<Shard> {
         let mut shards = Vec::new();
-        for database in &self.catalogue.databases {
+        for database in &self.metadata.databases {
             for policy in &database.retention_policies {
                 for group in &policy.shard_groups {
-                    let known = Known {
+                    let known = ShardParents {
                         database: Arc::clone(database),
                         policy: Arc::clone(policy),
                         group: Arc::clone(group),
                     };
-                    let of_group = group.shards.iter();
-                    shards.extend(of_group.map(|shard| Shard {
-                        known: Some(known.clone()),
+                    let group_shards = group.shards.iter();
+                    shards.extend(group_shards.map(|shard| Shard {
+                        parents: Some(known.clone()),
                         group: group.id.0,
                         id: shard.id.0,
                     }));
@@ -215,24 +213,24 @@ impl Place {
     }
 
     /// Reads a shard's manifest. If it is missing or corrupt, reports that and returns `None`.
-    pub fn manifest(&self, shard: &Shard, damages: &mut Damages) -> Option<Manifest> {
-        let folder = shard.folder();
-        let entries = block_on(self.disk.list(&folder)).unwrap_or_default();
+    pub fn manifest(&self, shard: &Shard, corruptions: &mut CorruptionLog) -> Option<Manifest> {
+        let dir = shard.dir();
+        let entries = block_on(self.disk.list(&dir)).unwrap_or_default();
         if self.is_backup && !entries.iter().any(|entry| entry.name == "manifest") {
-            damages.tell(format!("{}/{folder}: manifest is missing", self.root.display()));
+            corruptions.report(format!("{}/{dir}: manifest is missing", self.root.display()));
             return None;
         }
-        match block_on(Manifest::read(&self.disk, &folder, &entries)) {
+        match block_on(Manifest::read(&self.disk, &dir, &entries)) {
             Ok(manifest) => Some(manifest),
             Err(error) => {
-                damages.tell(self.place_of(&error));
+                corruptions.report(self.describe_error(&error));
                 None
             }
         }
     }
 
     /// Formats an error, with the full path of a corrupt file.
-    pub fn place_of(&self, error: &tidemark_engine::Error) -> String {
+    pub fn describe_error(&self, error: &tidemark_engine::Error) -> String {
         match error {
             tidemark_engine::Error::Corrupted { file, offset, what } => {
                 format!("{} at byte {offset}: {what}", self.root.join(file).display())
@@ -242,6 +240,6 @@ impl Place {
     }
 }
 
-pub fn damage_text(damage: &tidemark_engine::journal::Damage) -> String {
-    format!("{} at byte {}: {}", damage.file, damage.offset, damage.what)
+pub fn describe_corruption(damage: &tidemark_engine::journal::Corruption) -> String {
+    format!("{} at byte {}: {}", damage.file, damage.offset, damage.reason)
 }

@@ -29,7 +29,7 @@ use tidemark_cli::{errln, out};
 
 use super::Result;
 use super::common::args::Flags;
-use layout::Place;
+use layout::DataLayout;
 
 const HELP: &str = "\
 Tells what is in the data folder of a stopped server, or in a backup. Nothing there is changed.
@@ -63,8 +63,8 @@ The exit code is 1 when something is damaged.
 ";
 
 /// Runs `inspect`. Exits with 1 if it fails or finds corruption.
-pub fn inspect(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
-    match run(arguments, found_config) {
+pub fn inspect(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
+    match run(arguments, find_config) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -77,7 +77,7 @@ pub fn inspect(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
 const COMMANDS: [&str; 4] = ["report", "verify", "dump", "export"];
 
 /// Runs a subcommand and returns whether the data is free of corruption.
-fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
+fn run(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<bool> {
     let with_value = ["config", "database", "db", "retention", "rp", "path"];
     let Some(mut flags) = Flags::read(arguments, &with_value, &["measurements", "values", "compressed"])?
     else {
@@ -90,33 +90,33 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
         flags.places.remove(0);
     }
     let command = command.unwrap_or("report");
-    let folder = match flags.places.as_slice() {
+    let dir = match flags.places.as_slice() {
         [] => None,
-        [folder] => Some(folder.clone()),
+        [dir] => Some(dir.clone()),
         [_, more, ..] => {
             return Err(format!("unexpected argument {}: expected one directory", more.display()));
         }
     };
     if command == "dump" {
-        let file = folder.ok_or("missing TSM file; usage: `tidemarkd inspect dump FILE`")?;
+        let file = dir.ok_or("missing TSM file; usage: `tidemarkd inspect dump FILE`")?;
         return dump::run(&file, flags.is_on("values"));
     }
-    let config = flags.path("config").or_else(found_config);
-    let mut place = Place::open(folder.as_deref(), config.as_deref())?;
-    place.choose(&flags.either("database", "db"), &flags.either("retention", "rp"))?;
+    let config = flags.path("config").or_else(find_config);
+    let mut layout = DataLayout::open(dir.as_deref(), config.as_deref())?;
+    layout.filter(&flags.either("database", "db"), &flags.either("retention", "rp"))?;
     if command == "export" {
-        return export::run(&mut place, flags.path("path").as_deref(), flags.is_on("compressed"));
+        return export::run(&mut layout, flags.path("path").as_deref(), flags.is_on("compressed"));
     }
-    let shards = place.shards()?;
+    let shards = layout.shards()?;
     match command {
-        "verify" => verify::run(&place, &shards),
-        _ if flags.is_on("measurements") => report::by_measurement(&place, &shards),
-        _ => report::by_group(&place, &shards),
+        "verify" => verify::run(&layout, &shards),
+        _ if flags.is_on("measurements") => report::by_measurement(&layout, &shards),
+        _ => report::by_group(&layout, &shards),
     }
 }
 
 /// Converts an output error to a message. Ignores a broken pipe, because the reader may exit early.
-fn ended(written: io::Result<()>) -> Result<()> {
+fn ignore_broken_pipe(written: io::Result<()>) -> Result<()> {
     match written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(format!("failed to write output: {error}"))
@@ -127,15 +127,15 @@ fn ended(written: io::Result<()>) -> Result<()> {
 
 /// Prints and counts corruption as it is found.
 #[derive(Debug, Default)]
-struct Damages(u64);
+struct CorruptionLog(u64);
 
-impl Damages {
-    fn tell(&mut self, damage: impl std::fmt::Display) {
+impl CorruptionLog {
+    fn report(&mut self, corruption: impl std::fmt::Display) {
         self.0 += 1;
-        errln!("corrupt: {damage}");
+        errln!("corrupt: {corruption}");
     }
 
-    fn is_none(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.0 == 0
     }
 }

@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, BinaryHeap};
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
 use tidemark_engine::compact::file::file_name;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::series_key;
 use tidemark_engine::model::versions::is_version;
 use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
 
 use super::super::Result;
 use super::super::common::progress::size;
-use super::Damages;
-use super::layout::{Place, Shard};
+use super::CorruptionLog;
+use super::layout::{DataLayout, Shard};
 
-type Reader = TsmReader<PlainDisk>;
+type Reader = TsmReader<BlockingDisk>;
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Sums {
+struct Totals {
     files: u64,
     blocks: u64,
     series: u64,
@@ -27,7 +27,7 @@ struct Sums {
     bytes: u64,
 }
 
-impl Sums {
+impl Totals {
     fn add(&mut self, other: Self) {
         self.files += other.files;
         self.blocks += other.blocks;
@@ -37,8 +37,8 @@ impl Sums {
 }
 
 /// Prints a line per shard group. Returns whether the data is free of corruption.
-pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
-    let mut damages = begin(place);
+pub fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+    let mut corruptions = print_header(layout);
     outln!(
         "{:>7} {:17} {:17} {:>6} {:>9} {:>10} {:>14} {:>10}  policy",
         "group",
@@ -50,34 +50,34 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
         "values",
         "size"
     );
-    let mut all = Sums::default();
-    for of_group in shards.chunk_by(|a, b| a.group == b.group) {
-        let mut sums = Sums::default();
-        for shard in of_group {
-            let readers = open(place, shard, &mut damages);
+    let mut all = Totals::default();
+    for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
+        let mut sums = Totals::default();
+        for shard in group_shards {
+            let readers = open(layout, shard, &mut corruptions);
             for reader in &readers {
                 let meta = reader.meta();
                 let (blocks, values, bytes) = (meta.blocks, meta.values, meta.bytes);
-                sums.add(Sums { files: 1, blocks, series: 0, values, bytes });
+                sums.add(Totals { files: 1, blocks, series: 0, values, bytes });
             }
             match block_on(count_series(&readers)) {
                 Ok(series) => sums.series += series,
-                Err(error) => damages.tell(place.place_of(&error)),
+                Err(error) => corruptions.report(layout.describe_error(&error)),
             }
         }
-        let (from, to) = of_group[0].known.as_ref().map_or_else(Default::default, |known| {
+        let (from, to) = group_shards[0].parents.as_ref().map_or_else(Default::default, |known| {
             let time = |at| chrono::DateTime::from_timestamp_nanos(at).format("%Y-%m-%dT%H:%MZ").to_string();
             (time(known.group.start), time(known.group.end))
         });
         outln!(
             "{:>7} {from:17} {to:17} {:>6} {:>9} {:>10} {:>14} {:>10}  {}",
-            of_group[0].group,
+            group_shards[0].group,
             sums.files,
             sums.blocks,
             sums.series,
             sums.values,
             size(sums.bytes),
-            of_group[0].policy()
+            group_shards[0].policy()
         );
         all.add(sums);
     }
@@ -90,23 +90,23 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
         all.values,
         size(all.bytes)
     );
-    Ok(damages.is_none())
+    Ok(corruptions.is_empty())
 }
 
 /// Prints a line per measurement. Returns whether the data is free of corruption.
-pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
-    let mut damages = begin(place);
+pub fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+    let mut corruptions = print_header(layout);
     outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
-    for of_policy in shards.chunk_by(|a, b| a.policy() == b.policy()) {
+    for policy_shards in shards.chunk_by(|a, b| a.policy() == b.policy()) {
         let mut measurements = BTreeMap::new();
-        for shard in of_policy {
-            for reader in open(place, shard, &mut damages) {
+        for shard in policy_shards {
+            for reader in open(layout, shard, &mut corruptions) {
                 if let Err(error) = block_on(add_measurements(&reader, &mut measurements)) {
-                    damages.tell(place.place_of(&error));
+                    corruptions.report(layout.describe_error(&error));
                 }
             }
         }
-        let policy = of_policy[0].policy();
+        let policy = policy_shards[0].policy();
         for (name, sums) in measurements {
             outln!(
                 "{:>9} {:>14} {:>10}  {policy}.{}",
@@ -117,34 +117,34 @@ pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
             );
         }
     }
-    Ok(damages.is_none())
+    Ok(corruptions.is_empty())
 }
 
 /// Prints a summary of the metadata and any corruption in it.
-fn begin(place: &Place) -> Damages {
-    let (catalogue, mut damages) = (&place.catalogue, Damages::default());
-    place.damages.iter().for_each(|damage| damages.tell(damage));
-    let kind = if place.is_backup { "backup" } else { "data directory" };
-    let nodes = catalogue.nodes.len();
+fn print_header(layout: &DataLayout) -> CorruptionLog {
+    let (metadata, mut corruptions) = (&layout.metadata, CorruptionLog::default());
+    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
+    let kind = if layout.is_backup { "backup" } else { "data directory" };
+    let nodes = metadata.nodes.len();
     outln!(
         "{}: {kind} of {}, {} databases, {} users\n",
-        place.root.display(),
+        layout.root.display(),
         if nodes > 1 { format!("a cluster of {nodes} nodes") } else { "one node".to_owned() },
-        catalogue.databases.len(),
-        catalogue.users.len()
+        metadata.databases.len(),
+        metadata.users.len()
     );
-    damages
+    corruptions
 }
 
 /// Opens a shard's files, reporting and skipping those that fail.
-fn open(place: &Place, shard: &Shard, damages: &mut Damages) -> Vec<Reader> {
-    let Some(manifest) = place.manifest(shard, damages) else { return Vec::new() };
+fn open(layout: &DataLayout, shard: &Shard, corruptions: &mut CorruptionLog) -> Vec<Reader> {
+    let Some(manifest) = layout.manifest(shard, corruptions) else { return Vec::new() };
     let mut readers = Vec::with_capacity(manifest.files.len());
     for file in &manifest.files {
-        let path = format!("{}/{}", shard.folder(), file_name(file.id));
-        match block_on(TsmReader::open(&place.disk, &path, BlockCache::new(0))) {
+        let path = format!("{}/{}", shard.dir(), file_name(file.id));
+        match block_on(TsmReader::open(&layout.disk, &path, BlockCache::new(0))) {
             Ok(reader) => readers.push(reader),
-            Err(error) => damages.tell(place.place_of(&error)),
+            Err(error) => corruptions.report(layout.describe_error(&error)),
         }
     }
     readers
@@ -155,16 +155,16 @@ async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
     if let [reader] = readers {
         return Ok(u64::from(reader.meta().series));
     }
-    let mut cursors: Vec<_> = readers.iter().map(TsmReader::walk).collect();
+    let mut cursors: Vec<_> = readers.iter().map(TsmReader::uncached_cursor).collect();
     let (mut next, mut entry, mut series) = (BinaryHeap::new(), SeriesEntry::default(), 0);
     for (at, cursor) in cursors.iter_mut().enumerate() {
-        if cursor.next_unlisted(&mut entry).await?.is_some() {
+        if cursor.next_lazy(&mut entry).await?.is_some() {
             next.push(Reverse((std::mem::take(&mut entry.key), at)));
         }
     }
     let mut last = None;
     while let Some(Reverse((key, at))) = next.pop() {
-        if cursors[at].next_unlisted(&mut entry).await?.is_some() {
+        if cursors[at].next_lazy(&mut entry).await?.is_some() {
             next.push(Reverse((std::mem::take(&mut entry.key), at)));
         }
         if last.as_ref() != Some(&key) {
@@ -177,19 +177,19 @@ async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
 
 async fn add_measurements(
     reader: &Reader,
-    measurements: &mut BTreeMap<Vec<u8>, Sums>,
+    measurements: &mut BTreeMap<Vec<u8>, Totals>,
 ) -> tidemark_engine::Result<()> {
     let schema = reader.schema().await?;
     let is_field = |field: u32| !is_version(&schema.fields[field as usize].name);
-    let (mut cursor, mut series) = (reader.walk(), SeriesEntry::default());
+    let (mut cursor, mut series) = (reader.uncached_cursor(), SeriesEntry::default());
     let mut name = Vec::new();
     while cursor.next_into(&mut series).await? {
-        let own = series_key::measurement(&series.key);
-        if name != *own {
-            name = own.into_owned();
+        let measurement = series_key::measurement(&series.key);
+        if name != *measurement {
+            name = measurement.into_owned();
         }
         if !measurements.contains_key(&name) {
-            measurements.insert(name.clone(), Sums::default());
+            measurements.insert(name.clone(), Totals::default());
         }
         let Some(sums) = measurements.get_mut(&name) else { continue };
         for block in &series.blocks {

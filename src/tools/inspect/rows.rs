@@ -4,9 +4,11 @@ use std::io;
 use std::rc::Rc;
 
 use tidemark_engine::Error;
-use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::versions::is_version;
-use tidemark_engine::tsm::{BlockRows, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
+use tidemark_engine::tsm::{
+    BlockRows, ColumnSelection, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader,
+};
 use tidemark_line_protocol::format::put_point;
 
 /// A cursor over a file's series that reports and skips corrupt index pages.
@@ -14,29 +16,29 @@ pub struct Walk {
     pub schema: Rc<Schema>,
     /// The current series.
     pub series: SeriesEntry,
-    cursor: SeriesCursor<PlainDisk>,
+    cursor: SeriesCursor<BlockingDisk>,
 }
 
 impl Walk {
     /// Creates a cursor. Returns `None` if the schema is unreadable, because field names are then unknown.
-    pub async fn begin(reader: &TsmReader<PlainDisk>, damage: &mut dyn FnMut(Error)) -> Option<Self> {
+    pub async fn begin(reader: &TsmReader<BlockingDisk>, on_error: &mut dyn FnMut(Error)) -> Option<Self> {
         match reader.schema().await {
             // Read one page at a time, so that a corrupt page does not affect the others.
             Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
             Err(error) => {
-                damage(error);
+                on_error(error);
                 None
             }
         }
     }
 
     /// Advances to the next series. Returns false at the end.
-    pub async fn next(&mut self, damage: &mut dyn FnMut(Error)) -> bool {
+    pub async fn next(&mut self, on_error: &mut dyn FnMut(Error)) -> bool {
         loop {
             match self.cursor.next_into(&mut self.series).await {
-                Ok(is_there) => return is_there,
+                Ok(has_series) => return has_series,
                 Err(error) => {
-                    damage(error);
+                    on_error(error);
                     self.cursor.skip_page();
                 }
             }
@@ -45,30 +47,30 @@ impl Walk {
 }
 
 /// Rows of one series, with the schema that names their columns.
-pub struct Found<'a> {
+pub struct SeriesRows<'a> {
     pub key: &'a [u8],
     pub schema: &'a Schema,
     pub rows: BlockRows,
 }
 
 /// Passes every readable row of a file to `out`.
-pub async fn each(
-    reader: &TsmReader<PlainDisk>,
-    damage: &mut dyn FnMut(Error),
-    out: &mut dyn FnMut(Found<'_>) -> io::Result<()>,
+pub async fn for_each(
+    reader: &TsmReader<BlockingDisk>,
+    on_error: &mut dyn FnMut(Error),
+    out: &mut dyn FnMut(SeriesRows<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let Some(mut walk) = Walk::begin(reader, damage).await else { return Ok(()) };
-    while walk.next(damage).await {
+    let Some(mut walk) = Walk::begin(reader, on_error).await else { return Ok(()) };
+    while walk.next(on_error).await {
         let (schema, series) = (&*walk.schema, &walk.series);
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
-            let run = match reader.read_blocks(blocks, Wanted::All).await {
+            let run = match reader.read_blocks(blocks, ColumnSelection::All).await {
                 Ok(run) => run,
                 // Some block in the batch is corrupt, so read the first one alone.
-                Err(_) => match reader.read_block(&blocks[0], Wanted::All).await {
+                Err(_) => match reader.read_block(&blocks[0], ColumnSelection::All).await {
                     Ok(rows) => vec![rows],
                     Err(error) => {
-                        damage(error);
+                        on_error(error);
                         blocks = &blocks[1..];
                         continue;
                     }
@@ -76,14 +78,14 @@ pub async fn each(
             };
             blocks = &blocks[run.len()..];
             for rows in run {
-                out(Found { key: &series.key, schema, rows })?;
+                out(SeriesRows { key: &series.key, schema, rows })?;
             }
         }
     }
     Ok(())
 }
 
-impl Found<'_> {
+impl SeriesRows<'_> {
     /// Appends line protocol for each row whose timestamp passes `is_wanted`.
     pub fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();

@@ -5,21 +5,20 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use super::super::{Result, named};
+use super::super::{Result, with_path};
 
 pub struct Scratch(pub PathBuf);
 
 impl Scratch {
     pub fn new() -> Result<Self> {
-        let mut tried = 0;
+        let mut attempt = 0;
         loop {
-            let folder =
-                std::env::temp_dir().join(format!("tidemark-inspect-{}-{tried}", std::process::id()));
-            match DirBuilder::new().mode(0o700).create(&folder) {
-                Ok(()) => return Ok(Self(folder)),
+            let dir = std::env::temp_dir().join(format!("tidemark-inspect-{}-{attempt}", std::process::id()));
+            match DirBuilder::new().mode(0o700).create(&dir) {
+                Ok(()) => return Ok(Self(dir)),
                 // A killed process with the same pid left this directory behind.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => tried += 1,
-                Err(error) => return Err(named(&folder)(error)),
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => attempt += 1,
+                Err(error) => return Err(with_path(&dir)(error)),
             }
         }
     }

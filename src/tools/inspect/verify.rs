@@ -10,55 +10,55 @@ use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{JournalOptions, Replay, ReplayReport};
-use tidemark_engine::task::yield_budget::Pace;
+use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
 use tidemark_engine::wal::{WalOptions, WalReplay};
 
 use super::super::Result;
 use super::super::common::progress::size;
-use super::Damages;
-use super::layout::{Place, Shard, damage_text};
+use super::CorruptionLog;
+use super::layout::{DataLayout, Shard, describe_corruption};
 
 /// Counts of the files and bytes verified so far.
 #[derive(Default)]
-struct Read {
+struct Totals {
     files: u64,
     bytes: u64,
 }
 
 /// Verifies the shards and WALs. Returns whether they are free of corruption.
-pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
-    let (started, mut read, mut damages) = (Instant::now(), Read::default(), Damages::default());
-    place.damages.iter().for_each(|damage| damages.tell(damage));
+pub fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+    let (started, mut read, mut corruptions) = (Instant::now(), Totals::default(), CorruptionLog::default());
+    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
     let mut replayed = HashMap::new();
-    for of_group in shards.chunk_by(|a, b| a.group == b.group) {
-        let (before, files, bytes) = (damages.0, read.files, read.bytes);
-        for shard in of_group {
-            if let Some(manifest) = place.manifest(shard, &mut damages) {
+    for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
+        let (before, files, bytes) = (corruptions.0, read.files, read.bytes);
+        for shard in group_shards {
+            if let Some(manifest) = layout.manifest(shard, &mut corruptions) {
                 for file in &manifest.files {
-                    check_file(place, shard, file, &mut read, &mut damages);
+                    check_file(layout, shard, file, &mut read, &mut corruptions);
                 }
-                note_others(place, shard, &manifest);
+                report_unused_files(layout, shard, &manifest);
                 replayed.insert(shard.id, manifest.replayed);
             }
         }
-        let group = of_group[0].group;
-        let types = block_on(read_journal(place, &format!("data/{group}/fields")));
-        tell_journal(place, types, &mut damages);
+        let group = group_shards[0].group;
+        let types = block_on(read_journal(layout, &format!("data/{group}/fields")));
+        report_journal(layout, types, &mut corruptions);
         outln!(
             "{}, group {group}: {} files, {}, {}",
-            of_group[0].policy(),
+            group_shards[0].policy(),
             read.files - files,
             size(read.bytes - bytes),
-            match damages.0 - before {
+            match corruptions.0 - before {
                 0 => "ok".to_owned(),
-                damaged => format!("{damaged} corrupt"),
+                count => format!("{count} corrupt"),
             }
         );
     }
-    if !place.is_backup {
-        for wal in place.numbers("wal")? {
-            block_on(check_wal(place, wal, &replayed, &mut damages));
+    if !layout.is_backup {
+        for wal in layout.numeric_entries("wal")? {
+            block_on(check_wal(layout, wal, &replayed, &mut corruptions));
         }
     }
     outln!(
@@ -66,32 +66,38 @@ pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
         read.files,
         size(read.bytes),
         started.elapsed().as_secs(),
-        match damages.0 {
+        match corruptions.0 {
             0 => "no corruption found".to_owned(),
-            damaged => format!("{damaged} corrupt"),
+            count => format!("{count} corrupt"),
         }
     );
-    Ok(damages.is_none())
+    Ok(corruptions.is_empty())
 }
 
-fn check_file(place: &Place, shard: &Shard, file: &FileEntry, read: &mut Read, damages: &mut Damages) {
-    let path = format!("{}/{}", shard.folder(), file_name(file.id));
+fn check_file(
+    layout: &DataLayout,
+    shard: &Shard,
+    file: &FileEntry,
+    read: &mut Totals,
+    corruptions: &mut CorruptionLog,
+) {
+    let path = format!("{}/{}", shard.dir(), file_name(file.id));
     read.files += 1;
     block_on(async {
-        let reader = match TsmReader::open(&place.disk, &path, BlockCache::new(0)).await {
+        let reader = match TsmReader::open(&layout.disk, &path, BlockCache::new(0)).await {
             Ok(reader) => reader,
-            Err(error) => return damages.tell(place.place_of(&error)),
+            Err(error) => return corruptions.report(layout.describe_error(&error)),
         };
         let meta = reader.meta();
         if (meta.bytes, meta.rows) != (file.bytes, file.rows) {
-            let path = place.root.join(&path);
-            damages.tell(format!("{}: size or row count does not match the manifest", path.display()));
+            let path = layout.root.join(&path);
+            corruptions.report(format!("{}: size or row count does not match the manifest", path.display()));
         }
-        let (mut scrub, pace) = (Scrub::new(reader), Pace::new());
+        let (mut scrub, pace) = (Scrub::new(reader), YieldBudget::new());
         while let Some(checked) = scrub.step(&pace).await {
             match checked {
                 Ok(bytes) => read.bytes += bytes,
-                Err(error) => damages.tell(place.place_of(&error)),
+                Err(error) => corruptions.report(layout.describe_error(&error)),
             }
         }
     });
@@ -99,39 +105,48 @@ fn check_file(place: &Place, shard: &Shard, file: &FileEntry, read: &mut Read, d
 
 /// Lists files that are not in the manifest. They are harmless: a crash leaves them behind, and the next
 /// startup removes them.
-fn note_others(place: &Place, shard: &Shard, manifest: &Manifest) {
+fn report_unused_files(layout: &DataLayout, shard: &Shard, manifest: &Manifest) {
     let named: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
-    for entry in block_on(place.disk.list(&shard.folder())).unwrap_or_default() {
+    for entry in block_on(layout.disk.list(&shard.dir())).unwrap_or_default() {
         if entry.name != "manifest" && !named.contains(&entry.name) {
-            outln!("note: {}/{} is not in use, {}", shard.folder(), entry.name, size(entry.length));
+            outln!("note: {}/{} is not in use, {}", shard.dir(), entry.name, size(entry.length));
         }
     }
 }
 
-async fn read_journal(place: &Place, folder: &str) -> tidemark_engine::Result<ReplayReport> {
-    let mut replay = Replay::open(place.disk.clone(), folder, JournalOptions::growing()).await?;
+async fn read_journal(layout: &DataLayout, dir: &str) -> tidemark_engine::Result<ReplayReport> {
+    let mut replay = Replay::open(layout.disk.clone(), dir, JournalOptions::growing()).await?;
     while replay.next().await?.is_some() {}
     Ok(replay.report().clone())
 }
 
-fn tell_journal(place: &Place, read: tidemark_engine::Result<ReplayReport>, damages: &mut Damages) {
+fn report_journal(
+    layout: &DataLayout,
+    read: tidemark_engine::Result<ReplayReport>,
+    corruptions: &mut CorruptionLog,
+) {
     match read {
         Ok(report) => {
-            for damage in &report.damages {
-                damages.tell(format!("{}/{}", place.root.display(), damage_text(damage)));
+            for damage in &report.corruptions {
+                corruptions.report(format!("{}/{}", layout.root.display(), describe_corruption(damage)));
             }
-            damages.0 += report.damages_unlisted;
+            corruptions.0 += report.corruptions_unlisted;
         }
-        Err(error) => damages.tell(place.place_of(&error)),
+        Err(error) => corruptions.report(layout.describe_error(&error)),
     }
 }
 
 /// Verifies one WAL. `replayed` maps each shard to the (WAL id, sequence) pairs already stored in its TSM
 /// files.
-async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u64)>>, damages: &mut Damages) {
-    let mut replay = match WalReplay::open(place.disk.clone(), wal, WalOptions::default()).await {
+async fn check_wal(
+    layout: &DataLayout,
+    wal: u64,
+    replayed: &HashMap<u64, Vec<(u64, u64)>>,
+    corruptions: &mut CorruptionLog,
+) {
+    let mut replay = match WalReplay::open(layout.disk.clone(), wal, WalOptions::default()).await {
         Ok(replay) => replay,
-        Err(error) => return damages.tell(place.place_of(&error)),
+        Err(error) => return corruptions.report(layout.describe_error(&error)),
     };
     let mut waiting = 0;
     loop {
@@ -145,18 +160,18 @@ async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u6
             }
             Ok(None) => break,
             Err(error) => {
-                damages.tell(place.place_of(&error));
+                corruptions.report(layout.describe_error(&error));
                 break;
             }
         }
     }
     let report = replay.report().clone();
     outln!("WAL {wal}: {} records, {waiting} entries not yet in TSM files", report.records);
-    if let Some((file, offset)) = &report.torn {
+    if let Some((file, offset)) = &report.torn_tail {
         outln!(
             "note: {file} is truncated at byte {offset}, probably by a crash; the lost write was not \
              acknowledged"
         );
     }
-    tell_journal(place, Ok(report), damages);
+    report_journal(layout, Ok(report), corruptions);
 }

@@ -19,7 +19,7 @@ use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::varint::unzigzag;
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 
-use super::{Result, Taker, checksum, float, simple8b};
+use super::{ByteReader, Result, checksum, float, simple8b};
 
 /// More values than any release writes to a block. A larger count is treated as corruption before allocating.
 const VALUES_MAX: usize = 1 << 20;
@@ -47,9 +47,9 @@ pub struct Block<'a> {
 
 impl<'a> Block<'a> {
     pub fn open(bytes: &'a [u8]) -> Result<Self> {
-        let mut bytes = Taker(bytes);
-        let known = bytes.u32()?;
-        if checksum::of(bytes.0) != known {
+        let mut bytes = ByteReader(bytes);
+        let expected = bytes.u32()?;
+        if checksum::crc32(bytes.0) != expected {
             return Err(Malformed("block checksum mismatch"));
         }
         let field_type = type_of(bytes.u8()?)?;
@@ -63,20 +63,20 @@ impl<'a> Block<'a> {
 #[derive(Debug, Default)]
 pub struct Decoder {
     padded: Vec<u8>,
-    texts: Vec<u8>,
+    strings: Vec<u8>,
 }
 
 impl Decoder {
     /// Decodes a timestamp section and appends it to `out`. Fails unless the timestamps are strictly
     /// ascending.
     pub fn times(&self, bytes: &[u8], out: &mut Vec<i64>) -> Result<()> {
-        let (mut bytes, start) = (Taker(bytes), out.len());
+        let (mut bytes, start) = (ByteReader(bytes), out.len());
         let head = bytes.u8()?;
         let scale = 10u64.pow(u32::from(head & 15));
         match head >> 4 {
             0 => {
                 let mut time = 0u64;
-                plain(bytes.0, |difference| {
+                decode_raw(bytes.0, |difference| {
                     time = time.wrapping_add(difference);
                     out.push(time as i64);
                 })?;
@@ -113,7 +113,7 @@ impl Decoder {
                 integers(encoding, rest, |value| values.push(value as u64))
             }
             (ColumnData::Boolean(values), 1) => {
-                let mut rest = Taker(rest);
+                let mut rest = ByteReader(rest);
                 let count = count(rest.varint()?)? as usize;
                 if rest.0.len() < count.div_ceil(8) {
                     return Err(Malformed("truncated boolean block"));
@@ -122,11 +122,11 @@ impl Decoder {
                 Ok(())
             }
             (ColumnData::String(values), 1) => {
-                unsnap(rest, &mut self.texts)?;
-                let mut texts = Taker(&self.texts);
-                while !texts.is_empty() {
-                    let length = texts.varint()?;
-                    values.push(texts.bytes(usize::try_from(length).unwrap_or(usize::MAX))?);
+                decompress(rest, &mut self.strings)?;
+                let mut strings = ByteReader(&self.strings);
+                while !strings.is_empty() {
+                    let length = strings.varint()?;
+                    values.push(strings.bytes(usize::try_from(length).unwrap_or(usize::MAX))?);
                 }
                 Ok(())
             }
@@ -135,7 +135,7 @@ impl Decoder {
     }
 
     /// Decodes a block into new timestamp and value columns.
-    pub fn whole(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
+    pub fn decode(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
         let (mut times, mut values) = (Vec::new(), Column::empty(block.field_type).data);
         self.times(block.times, &mut times)?;
         self.values(block.values, &mut values)?;
@@ -147,7 +147,7 @@ impl Decoder {
 }
 
 /// Decompresses Snappy data into `out`, replacing its contents. Rejects an implausible decompressed length.
-pub(super) fn unsnap(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn decompress(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let bad = |_| Malformed("invalid Snappy data");
     let length = snap::raw::decompress_len(bytes).map_err(bad)?;
     if length > SNAPPY_RATIO_MAX * (bytes.len() + 2) {
@@ -161,21 +161,21 @@ fn count(number: u64) -> Result<u64> {
     if number <= VALUES_MAX as u64 { Ok(number) } else { Err(Malformed("block value count is too large")) }
 }
 
-fn plain(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
+fn decode_raw(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
     words.iter().for_each(|word| each(u64::from_be_bytes(*word)));
     if rest.is_empty() { Ok(()) } else { Err(Malformed("raw block length is not a multiple of 8")) }
 }
 
 fn integers(encoding: u8, bytes: &[u8], mut each: impl FnMut(i64)) -> Result<()> {
-    let mut bytes = Taker(bytes);
+    let mut bytes = ByteReader(bytes);
     let mut value = 0i64;
     let mut add = |difference: u64| {
         value = value.wrapping_add(unzigzag(difference));
         each(value);
     };
     match encoding {
-        0 => plain(bytes.0, add),
+        0 => decode_raw(bytes.0, add),
         1 => {
             add(bytes.u64()?);
             simple8b::decode(bytes.0, add)

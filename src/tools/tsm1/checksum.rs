@@ -28,16 +28,16 @@ const fn tables() -> [[u32; 256]; 8] {
     tables
 }
 
-pub fn of(bytes: &[u8]) -> u32 {
+pub fn crc32(bytes: &[u8]) -> u32 {
     if bytes.len() >= SHORT {
         let mut crc = flate2::Crc::new();
         crc.update(bytes);
         return crc.sum();
     }
-    let (eights, rest) = bytes.as_chunks::<8>();
+    let (words, rest) = bytes.as_chunks::<8>();
     let mut crc = !0u32;
-    for eight in eights {
-        let mixed = (u64::from_le_bytes(*eight) ^ u64::from(crc)).to_le_bytes();
+    for word in words {
+        let mixed = (u64::from_le_bytes(*word) ^ u64::from(crc)).to_le_bytes();
         crc = mixed
             .iter()
             .zip(TABLES.iter().rev())
@@ -52,13 +52,13 @@ pub fn of(bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn short_and_long_bytes_have_the_same_checksum_as_in_gzip() {
-        assert_eq!(super::of(b"123456789"), 0xcbf4_3926);
+    fn checksum_matches_gzip_for_all_lengths() {
+        assert_eq!(super::crc32(b"123456789"), 0xcbf4_3926);
         let bytes: Vec<u8> = (0..200u32).map(|at| (at * 7919 % 251) as u8).collect();
         for length in 0..bytes.len() {
             let mut crc = flate2::Crc::new();
             crc.update(&bytes[..length]);
-            assert_eq!(super::of(&bytes[..length]), crc.sum(), "{length} bytes");
+            assert_eq!(super::crc32(&bytes[..length]), crc.sum(), "{length} bytes");
         }
     }
 }

@@ -21,7 +21,7 @@ pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &
     put_varint(out, encoded.len() as u64);
     out.extend_from_slice(&encoded);
     put_values(values, range, out);
-    let checksum = checksum::of(&out[start + 4..]);
+    let checksum = checksum::crc32(&out[start + 4..]);
     out[start..start + 4].copy_from_slice(&checksum.to_be_bytes());
 }
 
@@ -32,11 +32,11 @@ pub fn type_number(field_type: FieldType) -> u8 {
 
 fn put_times(times: &[i64], out: &mut Vec<u8>) {
     let differences: Vec<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
-    let is_even = |power: &u8| {
+    let divides_all = |power: &u8| {
         let scale = 10u64.pow(u32::from(*power));
         differences.iter().all(|difference| difference.is_multiple_of(scale))
     };
-    let power = (0..=POWER_MAX).rev().find(is_even).unwrap_or(0);
+    let power = (0..=POWER_MAX).rev().find(divides_all).unwrap_or(0);
     let scale = 10u64.pow(u32::from(power));
     let scaled: Vec<u64> = differences.iter().map(|difference| difference / scale).collect();
     let first = times[0].to_be_bytes();
@@ -91,9 +91,9 @@ fn put_values(values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
 }
 
 fn put_integers(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
-    let mut before = 0i64;
-    let folded = |value: i64| zigzag(value.wrapping_sub(std::mem::replace(&mut before, value)));
-    let differences: Vec<u64> = values.map(folded).collect();
+    let mut previous = 0i64;
+    let zigzag_delta = |value: i64| zigzag(value.wrapping_sub(std::mem::replace(&mut previous, value)));
+    let differences: Vec<u64> = values.map(zigzag_delta).collect();
     let (first, rest) = (differences[0].to_be_bytes(), &differences[1..]);
     if let Some(&difference) = rest.first().filter(|first| rest.iter().all(|other| other == *first)) {
         out.push(2 << 4);

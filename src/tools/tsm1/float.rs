@@ -23,7 +23,7 @@ pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<
     padded.clear();
     padded.extend_from_slice(bytes);
     padded.extend_from_slice(&[0; PADDING]);
-    let (mut bits, end) = (Bits { bytes: padded, at: 0 }, bytes.len() * 8);
+    let (mut bits, end) = (BitReader { bytes: padded, at: 0 }, bytes.len() * 8);
     let mut value = bits.take(64);
     let (mut width, mut shift) = (0, 0);
     loop {
@@ -54,12 +54,12 @@ pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<
     }
 }
 
-struct Bits<'a> {
+struct BitReader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-impl Bits<'_> {
+impl BitReader<'_> {
     #[inline(always)]
     fn take(&mut self, count: u32) -> u64 {
         let bits = self.peek(count);
@@ -84,9 +84,9 @@ impl Bits<'_> {
 /// Encodes floats and appends them to `out`.
 pub fn encode(values: &[f64], out: &mut Vec<u8>) {
     let mut bits = BitWriter { out, word: 0, free: 64 };
-    let (mut before, mut window) = (None, None);
+    let (mut previous, mut window) = (None, None);
     for value in values.iter().map(|value| value.to_bits()).chain([END]) {
-        let Some(last) = before.replace(value) else {
+        let Some(last) = previous.replace(value) else {
             bits.put(value, 64);
             continue;
         };
@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn floats_come_back_bit_by_bit(values in prop::collection::vec(
+        fn floats_round_trip_exactly(values in prop::collection::vec(
             prop_oneof![Just(0.0), Just(-0.0), Just(1.5), (-100..100i32).prop_map(f64::from), any::<f64>()],
             0..300,
         )) {
@@ -162,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_terminates(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&bytes, &mut Vec::new(), &mut Vec::new());
         }
     }

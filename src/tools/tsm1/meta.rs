@@ -4,10 +4,10 @@
 use prost::Message;
 use tidemark_engine::model::binary::Malformed;
 
-use super::{Result, Taker};
+use super::{ByteReader, Result};
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Catalogue {
+pub struct InfluxMeta {
     #[prost(uint64, required, tag = "1")]
     pub term: u64,
     #[prost(uint64, required, tag = "2")]
@@ -123,34 +123,34 @@ pub struct Privilege {
 
 /// The wrapper around the metadata in a portable backup.
 #[derive(Clone, PartialEq, Message)]
-pub struct PortableCatalogue {
+pub struct PortableMeta {
     #[prost(bytes = "vec", required, tag = "1")]
     pub data: Vec<u8>,
     #[prost(uint64, required, tag = "2")]
     pub last_node_id: u64,
 }
 
-impl PortableCatalogue {
-    pub fn read(bytes: &[u8]) -> Result<Catalogue> {
+impl PortableMeta {
+    pub fn read(bytes: &[u8]) -> Result<InfluxMeta> {
         let outer = Self::decode(bytes).map_err(|_| Malformed("invalid portable backup metadata"))?;
-        Catalogue::read(&outer.data)
+        InfluxMeta::read(&outer.data)
     }
 }
 
 /// Magic number of a legacy backup's metadata file. It is followed by the length, the metadata, and the node
 /// information.
-const LEGACY: u64 = 0x5959_0101;
+const LEGACY_MAGIC: u64 = 0x5959_0101;
 
-pub fn legacy_catalogue(bytes: &[u8]) -> Result<Catalogue> {
-    let mut bytes = Taker(bytes);
-    if bytes.u64()? != LEGACY {
+pub fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {
+    let mut bytes = ByteReader(bytes);
+    if bytes.u64()? != LEGACY_MAGIC {
         return Err(Malformed("invalid legacy backup metadata"));
     }
     let length = usize::try_from(bytes.u64()?).map_err(|_| Malformed("invalid metadata length"))?;
-    Catalogue::read(bytes.bytes(length)?)
+    InfluxMeta::read(bytes.bytes(length)?)
 }
 
-impl Catalogue {
+impl InfluxMeta {
     pub fn read(bytes: &[u8]) -> Result<Self> {
         // Even a server without databases writes the required fields.
         if bytes.is_empty() {

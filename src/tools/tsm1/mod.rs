@@ -36,22 +36,22 @@ type Result<T, E = Malformed> = std::result::Result<T, E>;
 
 /// An unreadable location in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     pub path: PathBuf,
     pub offset: u64,
-    pub what: String,
+    pub reason: String,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.what)
+        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.reason)
     }
 }
 
 /// Reads numbers and slices from the front of a byte slice.
-struct Taker<'a>(&'a [u8]);
+struct ByteReader<'a>(&'a [u8]);
 
-impl<'a> Taker<'a> {
+impl<'a> ByteReader<'a> {
     fn bytes(&mut self, length: usize) -> Result<&'a [u8]> {
         let (head, rest) = self.0.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
         self.0 = rest;

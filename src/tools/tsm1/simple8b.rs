@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_numbers_come_back(numbers in prop::collection::vec(
+        fn packed_numbers_round_trip(numbers in prop::collection::vec(
             prop_oneof![3 => Just(1), 1 => 0..4u64, 1 => 0..1u64 << 20, 1 => 0..1u64 << 60], 0..700,
         )) {
             let (mut bytes, mut back) = (Vec::new(), Vec::new());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_more_than_sixty_bits_is_refused() {
+    fn numbers_over_60_bits_are_rejected() {
         let mut bytes = Vec::new();
         assert!(!encode(&[1, 1 << 60], &mut bytes) && bytes.is_empty());
     }

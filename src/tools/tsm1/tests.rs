@@ -35,7 +35,7 @@ fn block(times: &[i64], values: &ColumnData) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn blocks_of_every_type_and_encoding_come_back(
+    fn blocks_round_trip_for_all_types_and_encodings(
         differences in prop::collection::vec(prop_oneof![
             4 => Just(10_000_000_000i64), 2 => (1..100i64).prop_map(|n| n * 1000),
             1 => 1..1i64 << 40, 1 => 1..1i64 << 61,
@@ -53,12 +53,12 @@ proptest! {
             let bytes = block(&times, &values);
             let opened = Block::open(&bytes).expect("valid checksum");
             prop_assert_eq!(opened.field_type, values.field_type());
-            prop_assert_eq!(Decoder::default().whole(&opened), Ok((times.clone(), values)));
+            prop_assert_eq!(Decoder::default().decode(&opened), Ok((times.clone(), values)));
         }
     }
 
     #[test]
-    fn any_bytes_behind_a_checksum_are_read_or_refused(
+    fn decoders_do_not_panic_on_arbitrary_bytes(
         kind in 0..5u8,
         bytes in prop::collection::vec(any::<u8>(), 1..80),
     ) {
@@ -72,7 +72,7 @@ proptest! {
 }
 
 #[test]
-fn a_flipped_bit_of_a_block_is_noticed() {
+fn checksum_detects_every_flipped_bit() {
     let bytes = block(&[1, 2, 4], &ColumnData::Float(vec![1.0, 2.5, -0.0]));
     for at in 0..8 * bytes.len() {
         let mut changed = bytes.clone();
@@ -82,20 +82,20 @@ fn a_flipped_bit_of_a_block_is_noticed() {
 }
 
 /// Reads all values of a file, by key.
-fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, super::Damage> {
+fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, super::Corruption> {
     let (file, mut window, mut decoder) = (TsmFile::open(path)?, Window::default(), Decoder::default());
     let (mut keys, mut all) = (file.keys(), BTreeMap::new());
     while keys.next()? {
         let (mut times, mut values) = (Vec::new(), Column::empty(keys.field_type).data);
         for entry in &keys.entries {
-            let told = |error: tidemark_engine::model::binary::Malformed| super::Damage {
+            let corrupt = |error: tidemark_engine::model::binary::Malformed| super::Corruption {
                 path: path.to_owned(),
                 offset: entry.offset,
-                what: error.0.to_owned(),
+                reason: error.0.to_owned(),
             };
-            let block = Block::open(window.block(&file, entry)?).map_err(told)?;
-            decoder.times(block.times, &mut times).map_err(told)?;
-            decoder.values(block.values, &mut values).map_err(told)?;
+            let block = Block::open(window.block(&file, entry)?).map_err(corrupt)?;
+            decoder.times(block.times, &mut times).map_err(corrupt)?;
+            decoder.values(block.values, &mut values).map_err(corrupt)?;
         }
         all.insert(keys.key.clone(), (times, values));
     }
@@ -103,9 +103,9 @@ fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, s
 }
 
 #[test]
-fn a_file_comes_back_key_by_key_and_damage_in_it_is_an_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("000000001-000000001.tsm");
+fn tsm_file_round_trips_and_corruption_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("000000001-000000001.tsm");
     let mut writer = TsmWriter::create(&path).unwrap();
     let mut wanted = BTreeMap::new();
     for (nth, values) in columns(&(0..2500).collect::<Vec<_>>()).into_iter().enumerate() {
@@ -117,7 +117,7 @@ fn a_file_comes_back_key_by_key_and_damage_in_it_is_an_error() {
     }
     writer.finish().unwrap();
     assert_eq!(read_file(&path).unwrap(), wanted);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "the temporary index file was not removed");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the temporary index file was not removed");
 
     let bytes = fs::read(&path).unwrap();
     for at in (0..bytes.len()).step_by(97).chain(bytes.len() - 8..bytes.len()) {
@@ -153,7 +153,7 @@ fn write(key: &str, time: i64, value: &Value) -> Vec<u8> {
 }
 
 #[test]
-fn the_wal_keeps_the_last_of_equal_times_and_loses_what_was_deleted() {
+fn wal_applies_overwrites_and_deletes() {
     let mut segment = Vec::new();
     for (time, value) in [(5, 1.0), (3, 2.0), (5, 3.0), (9, 4.0)] {
         segment.extend(write("m#!~#v", time, &Value::Float(value)));
@@ -171,20 +171,20 @@ fn the_wal_keeps_the_last_of_equal_times_and_loses_what_was_deleted() {
     let body =
         [&8i64.to_be_bytes()[..], &9i64.to_be_bytes(), &(key.len() as u32).to_be_bytes(), key].concat();
     segment.extend(entry(3, &body));
-    let whole = segment.len();
+    let valid_len = segment.len();
     segment.extend(&write("m#!~#v", 20, &Value::Float(0.0))[..12]);
 
     let (mut cache, mut deletes) = (Cache::default(), 0);
-    assert_eq!(cache.add(&segment, |_| deletes += 1), Ok(SegmentEnd::Torn { offset: whole }));
+    assert_eq!(cache.add(&segment, |_| deletes += 1), Ok(SegmentEnd::Torn { offset: valid_len }));
     assert_eq!(deletes, 3);
     assert_eq!(cache.keys.keys().filter(|key| key.starts_with(b"gone")).count(), 0);
-    let in_order = |key: &str| cache.keys[key.as_bytes()][0].in_order();
-    let arrived = |times: &[i64], values| wal::Arrived { times: times.to_vec(), values };
-    assert_eq!(in_order("m#!~#v"), arrived(&[3, 5], ColumnData::Float(vec![2.0, 3.0])));
-    assert_eq!(in_order("m#!~#w0"), arrived(&[1], ColumnData::Integer(vec![-1])));
-    assert_eq!(in_order("m#!~#w1"), arrived(&[1], ColumnData::Boolean(vec![true])));
+    let in_order = |key: &str| cache.keys[key.as_bytes()][0].sorted_and_deduplicated();
+    let expected = |times: &[i64], values| wal::TimedValues { times: times.to_vec(), values };
+    assert_eq!(in_order("m#!~#v"), expected(&[3, 5], ColumnData::Float(vec![2.0, 3.0])));
+    assert_eq!(in_order("m#!~#w0"), expected(&[1], ColumnData::Integer(vec![-1])));
+    assert_eq!(in_order("m#!~#w1"), expected(&[1], ColumnData::Boolean(vec![true])));
     assert_eq!(in_order("m#!~#w2").values.field_type(), FieldType::String);
-    assert_eq!(in_order("m#!~#w3"), arrived(&[1], ColumnData::Unsigned(vec![7])));
+    assert_eq!(in_order("m#!~#w3"), expected(&[1], ColumnData::Unsigned(vec![7])));
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn tombstones_of_every_release_are_read() {
         let read = tombstone::read(&[&[0, 0, 0x15, version][..], &body].concat()).unwrap();
         let spans: Vec<_> = read.all.iter().map(|one| (one.key.as_slice(), one.from, one.to)).collect();
         assert_eq!(spans, [(&b"a"[..], 1, 2), (b"b", i64::MIN, i64::MAX)], "version {version}");
-        assert_eq!(read.is_misread, version == 2);
+        assert_eq!(read.is_v2, version == 2);
     }
     let read = tombstone::read(b"first key\nsecond\n").unwrap();
     assert_eq!((read.all.len(), read.all[1].from, read.all[1].to), (2, i64::MIN, i64::MAX));
@@ -216,7 +216,7 @@ fn tombstones_of_every_release_are_read() {
 /// `# ["database","policy",shard]` headers.
 #[test]
 #[ignore = "needs InfluxDB data directories"]
-fn the_files_of_a_real_server_have_the_values_they_should() {
+fn real_influxdb_files_decode_to_expected_values() {
     let sets =
         std::env::var_os("TIDEMARK_INFLUXDB_SETS").expect("TIDEMARK_INFLUXDB_SETS must name a directory");
     let mut compared = 0;
@@ -232,12 +232,13 @@ fn the_files_of_a_real_server_have_the_values_they_should() {
             let (head, lines) = part.split_once('\n').unwrap();
             let (database, policy, shard): (String, String, u64) =
                 serde_json::from_str(&format!("[{head}")).unwrap();
-            let place = format!("{database}/{policy}/{shard}");
-            let found = shard_lines(&root.join("data").join(&place), &root.join("wal").join(&place));
+            let shard_path = format!("{database}/{policy}/{shard}");
+            let found =
+                shard_lines(&root.join("data").join(&shard_path), &root.join("wal").join(&shard_path));
             // A string that contains newlines spans several lines.
             let found = sorted(found.iter().flat_map(|line| line.split('\n')));
             let wanted = sorted(lines.trim_end_matches('\n').split('\n'));
-            assert_eq!(found, wanted, "{place} of {}", root.display());
+            assert_eq!(found, wanted, "{shard_path} of {}", root.display());
             compared += wanted.len();
         }
     }
@@ -246,34 +247,35 @@ fn the_files_of_a_real_server_have_the_values_they_should() {
 
 /// Sorts lines and normalizes their float formatting.
 fn sorted<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let same = |line: &str| {
+    let normalize = |line: &str| {
         let (rest, time) = line.rsplit_once(' ')?;
         let (head, value) = rest.rsplit_once('=')?;
         Some(format!("{head}={:?} {time}", value.parse::<f64>().ok()?))
     };
-    let mut lines: Vec<String> = lines.map(|line| same(line).unwrap_or_else(|| line.to_owned())).collect();
+    let mut lines: Vec<String> =
+        lines.map(|line| normalize(line).unwrap_or_else(|| line.to_owned())).collect();
     lines.sort_unstable();
     lines
 }
 
 fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
-    let files = |folder: &Path, ending: &str| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let files = |dir: &Path, ending: &str| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let mut files: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(ending)).collect();
         files.sort();
         files
     };
-    let mut held: HashMap<(Vec<u8>, i64), Value> = HashMap::new();
+    let mut points: HashMap<(Vec<u8>, i64), Value> = HashMap::new();
     let value = |values: &ColumnData, at| Column { data: values.clone(), present: None }.get(at).unwrap();
     for path in files(data, ".tsm") {
         let deleted = fs::read(path.with_extension("tombstone")).unwrap_or_default();
         let deleted = tombstone::read(&deleted).unwrap().all;
         for (key, (times, values)) in read_file(&path).unwrap() {
             for (at, time) in times.iter().enumerate() {
-                let is_gone =
+                let covers =
                     |one: &tombstone::Tombstone| one.key == key && one.from <= *time && *time <= one.to;
-                if !deleted.iter().any(is_gone) {
-                    held.insert((key.clone(), *time), value(&values, at));
+                if !deleted.iter().any(covers) {
+                    points.insert((key.clone(), *time), value(&values, at));
                 }
             }
         }
@@ -283,9 +285,10 @@ fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
         cache.add(&fs::read(path).unwrap(), |_| {}).unwrap();
     }
     for (key, parts) in &cache.keys {
-        for wal::Arrived { times, values } in parts.iter().map(wal::Arrived::in_order) {
+        for wal::TimedValues { times, values } in parts.iter().map(wal::TimedValues::sorted_and_deduplicated)
+        {
             for (at, time) in times.iter().enumerate() {
-                held.insert((key.clone(), *time), value(&values, at));
+                points.insert((key.clone(), *time), value(&values, at));
             }
         }
     }
@@ -298,5 +301,5 @@ fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
         tidemark_line_protocol::format::put_value(&mut line, &value);
         format!("{} {time}", String::from_utf8_lossy(&line))
     };
-    held.into_iter().map(line).collect()
+    points.into_iter().map(line).collect()
 }

@@ -12,7 +12,7 @@ use std::io::Read;
 use flate2::read::MultiGzDecoder;
 use tidemark_engine::model::binary::Malformed;
 
-use super::{Result, Taker};
+use super::{ByteReader, Result};
 
 const RECORDS: u32 = 0x1502;
 const ZIPPED: u32 = 0x1503;
@@ -32,30 +32,30 @@ pub struct Tombstones {
     pub all: Vec<Tombstone>,
     /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
     /// values.
-    pub is_misread: bool,
+    pub is_v2: bool,
 }
 
 pub fn read(bytes: &[u8]) -> Result<Tombstones> {
-    let mut rest = Taker(bytes);
+    let mut rest = ByteReader(bytes);
     match rest.u32() {
-        Ok(RECORDS) => Ok(Tombstones { all: records(rest.0)?, is_misread: true }),
+        Ok(RECORDS) => Ok(Tombstones { all: records(rest.0)?, is_v2: true }),
         Ok(ZIPPED | ZIPPED_PARTS) => {
             let mut unzipped = Vec::new();
             MultiGzDecoder::new(rest.0)
                 .read_to_end(&mut unzipped)
                 .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
-            Ok(Tombstones { all: records(&unzipped)?, is_misread: false })
+            Ok(Tombstones { all: records(&unzipped)?, is_v2: false })
         }
         _ => {
             let keys = bytes.split(|byte| *byte == b'\n').filter(|key| !key.is_empty());
-            let whole = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };
-            Ok(Tombstones { all: keys.map(whole).collect(), is_misread: false })
+            let delete_all = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };
+            Ok(Tombstones { all: keys.map(delete_all).collect(), is_v2: false })
         }
     }
 }
 
 fn records(bytes: &[u8]) -> Result<Vec<Tombstone>> {
-    let (mut bytes, mut all) = (Taker(bytes), Vec::new());
+    let (mut bytes, mut all) = (ByteReader(bytes), Vec::new());
     while !bytes.is_empty() {
         let length = bytes.u32()? as usize;
         all.push(Tombstone { key: bytes.bytes(length)?.to_vec(), from: bytes.i64()?, to: bytes.i64()? });

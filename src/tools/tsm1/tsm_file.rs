@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tidemark_engine::model::FieldType;
 use tidemark_engine::model::binary::Malformed;
 
-use super::{Damage, Taker, block};
+use super::{ByteReader, Corruption, block};
 
 pub const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
 const TAIL_BYTES: u64 = 8;
@@ -44,20 +44,20 @@ pub struct BlockEntry {
 }
 
 impl TsmFile {
-    pub fn open(path: &Path) -> Result<Self, Damage> {
-        let told = |offset, what: String| Damage { path: path.to_owned(), offset, what };
-        let failed = |error: io::Error| told(0, error.to_string());
+    pub fn open(path: &Path) -> Result<Self, Corruption> {
+        let corrupt = |offset, what: String| Corruption { path: path.to_owned(), offset, reason: what };
+        let failed = |error: io::Error| corrupt(0, error.to_string());
         let file = File::open(path).map_err(failed)?;
         let length = file.metadata().map_err(failed)?.len();
         let (mut head, mut tail) = ([0; MAGIC.len()], [0; TAIL_BYTES as usize]);
         let index_end = length.saturating_sub(TAIL_BYTES);
         let read = file.read_exact_at(&mut head, 0).and_then(|()| file.read_exact_at(&mut tail, index_end));
         if read.is_err() || head != MAGIC {
-            return Err(told(0, "not a TSM file".to_owned()));
+            return Err(corrupt(0, "not a TSM file".to_owned()));
         }
         let index_at = u64::from_be_bytes(tail);
         if index_at < MAGIC.len() as u64 || index_at > index_end {
-            return Err(told(index_end, "invalid index offset".to_owned()));
+            return Err(corrupt(index_end, "invalid index offset".to_owned()));
         }
         Ok(Self { file, path: path.to_owned(), index_at, index_end })
     }
@@ -81,12 +81,12 @@ impl TsmFile {
         }
     }
 
-    fn damage(&self, offset: u64, what: &str) -> Damage {
-        Damage { path: self.path.clone(), offset, what: what.to_owned() }
+    fn corruption(&self, offset: u64, what: &str) -> Corruption {
+        Corruption { path: self.path.clone(), offset, reason: what.to_owned() }
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Damage> {
-        self.file.read_exact_at(out, offset).map_err(|error| self.damage(offset, &error.to_string()))
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Corruption> {
+        self.file.read_exact_at(out, offset).map_err(|error| self.corruption(offset, &error.to_string()))
     }
 }
 
@@ -100,14 +100,14 @@ pub struct Keys<'f> {
 
 impl Keys<'_> {
     /// Advances to the next key. Returns false at the end.
-    pub fn next(&mut self) -> Result<bool, Damage> {
-        let (file, place) = (self.index.file, self.index.place());
-        if place == file.index_end {
+    pub fn next(&mut self) -> Result<bool, Corruption> {
+        let (file, offset) = (self.index.file, self.index.offset());
+        if offset == file.index_end {
             return Ok(false);
         }
-        let malformed = |Malformed(what)| file.damage(place, &format!("index: {what}"));
-        let length = usize::from(Taker(self.index.peek(2)?).u16().map_err(malformed)?);
-        let mut head = Taker(&self.index.peek(2 + length + 3)?[2..]);
+        let malformed = |Malformed(what)| file.corruption(offset, &format!("index: {what}"));
+        let length = usize::from(ByteReader(self.index.peek(2)?).u16().map_err(malformed)?);
+        let mut head = ByteReader(&self.index.peek(2 + length + 3)?[2..]);
         let key = head.bytes(length).map_err(malformed)?;
         // Merging several files depends on ascending keys.
         let is_in_order = self.key.is_empty() || self.key.as_slice() < key;
@@ -116,10 +116,10 @@ impl Keys<'_> {
         self.field_type = head.u8().and_then(block::type_of).map_err(malformed)?;
         let count = usize::from(head.u16().map_err(malformed)?);
         if !is_in_order || count == 0 {
-            return Err(file.damage(place, "index: key is out of order or has no blocks"));
+            return Err(file.corruption(offset, "index: key is out of order or has no blocks"));
         }
         let start = 2 + length + 3;
-        let mut rest = Taker(&self.index.peek(start + count * ENTRY_BYTES)?[start..]);
+        let mut rest = ByteReader(&self.index.peek(start + count * ENTRY_BYTES)?[start..]);
         self.entries.clear();
         for _ in 0..count {
             self.entries.push(BlockEntry::take(&mut rest).map_err(malformed)?);
@@ -130,7 +130,7 @@ impl Keys<'_> {
 }
 
 impl BlockEntry {
-    fn take(bytes: &mut Taker<'_>) -> super::Result<Self> {
+    fn take(bytes: &mut ByteReader<'_>) -> super::Result<Self> {
         let (min_time, max_time) = (bytes.i64()?, bytes.i64()?);
         Ok(Self { min_time, max_time, offset: bytes.u64()?, size: bytes.u32()? })
     }
@@ -147,22 +147,22 @@ struct Index<'f> {
 
 impl Index<'_> {
     /// Returns the file offset of the next key.
-    fn place(&self) -> u64 {
+    fn offset(&self) -> u64 {
         self.read_to - (self.buffer.len() - self.at) as u64
     }
 
     /// Returns the next `count` bytes without consuming them.
-    fn peek(&mut self, count: usize) -> Result<&[u8], Damage> {
+    fn peek(&mut self, count: usize) -> Result<&[u8], Corruption> {
         if self.buffer.len() - self.at < count {
             self.buffer.drain(..self.at);
             self.at = 0;
-            let (held, left) = (self.buffer.len(), self.file.index_end - self.read_to);
-            if left < (count - held) as u64 {
-                return Err(self.file.damage(self.read_to, "truncated index entry"));
+            let (buffered, left) = (self.buffer.len(), self.file.index_end - self.read_to);
+            if left < (count - buffered) as u64 {
+                return Err(self.file.corruption(self.read_to, "truncated index entry"));
             }
-            let more = (count - held).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
-            self.buffer.resize(held + more, 0);
-            self.file.read(self.read_to, &mut self.buffer[held..])?;
+            let more = (count - buffered).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
+            self.buffer.resize(buffered + more, 0);
+            self.file.read(self.read_to, &mut self.buffer[buffered..])?;
             self.read_to += more as u64;
         }
         Ok(&self.buffer[self.at..self.at + count])
@@ -178,18 +178,18 @@ pub struct Window {
 
 impl Window {
     /// Returns the bytes of a block, reading from the file if they are not buffered.
-    pub fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Damage> {
+    pub fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
         let size = entry.size as usize;
         let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_at);
         if end.is_none() {
-            return Err(file.damage(entry.offset, "block extends past the data section"));
+            return Err(file.corruption(entry.offset, "block extends past the data section"));
         }
-        let is_held = |window: &Self| {
+        let buffered_at = |window: &Self| {
             let from = entry.offset.checked_sub(window.offset)?;
             let from = usize::try_from(from).ok().filter(|from| *from + size <= window.bytes.len())?;
             Some(from)
         };
-        if is_held(self).is_none() {
+        if buffered_at(self).is_none() {
             let left = usize::try_from(file.index_at - entry.offset).unwrap_or(usize::MAX);
             self.bytes.resize(size.max(READ_BYTES).min(left), 0);
             self.offset = entry.offset;
@@ -198,7 +198,7 @@ impl Window {
                 return Err(damage);
             }
         }
-        let from = is_held(self).unwrap_or(0);
+        let from = buffered_at(self).unwrap_or(0);
         Ok(&self.bytes[from..from + size])
     }
 }

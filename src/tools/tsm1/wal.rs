@@ -15,15 +15,15 @@ use std::collections::BTreeMap;
 use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::{Column, ColumnData, StringColumn};
 
-use super::block::{type_of, unsnap};
-use super::{Result, Taker};
+use super::block::{decompress, type_of};
+use super::{ByteReader, Result};
 
 /// Approximate memory overhead per key.
 const KEY_BYTES: usize = 160;
 
 /// Timestamps and values of one type, in write order. The last value for a timestamp wins.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Arrived {
+pub struct TimedValues {
     pub times: Vec<i64>,
     pub values: ColumnData,
 }
@@ -32,16 +32,16 @@ pub struct Arrived {
 #[derive(Debug, Default)]
 pub struct Cache {
     /// Values by key. A key has several runs only if influxd accepted values of different types.
-    pub keys: BTreeMap<Vec<u8>, Vec<Arrived>>,
+    pub keys: BTreeMap<Vec<u8>, Vec<TimedValues>>,
     /// Approximate memory use.
     pub bytes: usize,
-    unsnapped: Vec<u8>,
+    decompressed: Vec<u8>,
 }
 
 /// How a segment ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentEnd {
-    Whole,
+    Complete,
     /// The entry at this offset is truncated, because influxd stopped while writing it.
     Torn {
         offset: usize,
@@ -59,24 +59,24 @@ impl Cache {
         segment: &[u8],
         mut on_delete: impl FnMut(Delete<'_>),
     ) -> Result<SegmentEnd, (usize, Malformed)> {
-        let mut rest = Taker(segment);
-        let mut unsnapped = std::mem::take(&mut self.unsnapped);
+        let mut rest = ByteReader(segment);
+        let mut decompressed = std::mem::take(&mut self.decompressed);
         while !rest.is_empty() {
             let offset = segment.len() - rest.0.len();
             let entry = rest.u8().and_then(|kind| {
                 let length = rest.u32()? as usize;
-                unsnap(rest.bytes(length)?, &mut unsnapped)?;
+                decompress(rest.bytes(length)?, &mut decompressed)?;
                 Ok(kind)
             });
             let Ok(kind) = entry else { return Ok(SegmentEnd::Torn { offset }) };
-            self.entry(kind, &unsnapped, &mut on_delete).map_err(|error| (offset, error))?;
+            self.entry(kind, &decompressed, &mut on_delete).map_err(|error| (offset, error))?;
         }
-        self.unsnapped = unsnapped;
-        Ok(SegmentEnd::Whole)
+        self.decompressed = decompressed;
+        Ok(SegmentEnd::Complete)
     }
 
     fn entry(&mut self, kind: u8, bytes: &[u8], on_delete: &mut impl FnMut(Delete<'_>)) -> Result<()> {
-        let mut bytes = Taker(bytes);
+        let mut bytes = ByteReader(bytes);
         match kind {
             1 => {
                 while !bytes.is_empty() {
@@ -104,7 +104,7 @@ impl Cache {
     }
 
     /// Applies one key's values from a write entry.
-    fn write(&mut self, bytes: &mut Taker<'_>) -> Result<()> {
+    fn write(&mut self, bytes: &mut ByteReader<'_>) -> Result<()> {
         // WAL type codes are the TSM type codes plus one.
         let field_type = type_of(bytes.u8()?.wrapping_sub(1))?;
         let length = usize::from(bytes.u16()?);
@@ -115,9 +115,9 @@ impl Cache {
         }
         let parts = self.keys.get_mut(key).expect("BUG: the key was just inserted");
         if parts.last().is_none_or(|last| last.values.field_type() != field_type) {
-            parts.push(Arrived { times: Vec::new(), values: Column::empty(field_type).data });
+            parts.push(TimedValues { times: Vec::new(), values: Column::empty(field_type).data });
         }
-        let Arrived { times, values } = parts.last_mut().expect("BUG: the key has at least one run");
+        let TimedValues { times, values } = parts.last_mut().expect("BUG: the key has at least one run");
         let before = bytes.0.len();
         for _ in 0..count {
             let time = bytes.i64()?;
@@ -147,29 +147,32 @@ impl Cache {
     }
 }
 
-impl Arrived {
+impl TimedValues {
     /// Retains only the values whose timestamp satisfies `predicate`.
-    pub fn retain(&mut self, is_kept: impl Fn(i64) -> bool) {
-        let kept: Vec<usize> = (0..self.times.len()).filter(|&at| is_kept(self.times[at])).collect();
-        if kept.len() < self.times.len() {
-            self.values = picked(&self.values, &kept);
-            self.times = kept.iter().map(|&at| self.times[at]).collect();
+    pub fn retain(&mut self, predicate: impl Fn(i64) -> bool) {
+        let indexes: Vec<usize> = (0..self.times.len()).filter(|&at| predicate(self.times[at])).collect();
+        if indexes.len() < self.times.len() {
+            self.values = select_values(&self.values, &indexes);
+            self.times = indexes.iter().map(|&at| self.times[at]).collect();
         }
     }
 
     /// Returns the values sorted by time, with only the last value for each timestamp.
-    pub fn in_order(&self) -> Self {
+    pub fn sorted_and_deduplicated(&self) -> Self {
         let mut order: Vec<usize> = (0..self.times.len()).collect();
         order.sort_by_key(|&at| self.times[at]);
         let is_last =
             |at: usize| order.get(at + 1).is_none_or(|&next| self.times[next] != self.times[order[at]]);
-        let kept: Vec<usize> = (0..order.len()).filter(|&at| is_last(at)).map(|at| order[at]).collect();
-        Self { times: kept.iter().map(|&at| self.times[at]).collect(), values: picked(&self.values, &kept) }
+        let indexes: Vec<usize> = (0..order.len()).filter(|&at| is_last(at)).map(|at| order[at]).collect();
+        Self {
+            times: indexes.iter().map(|&at| self.times[at]).collect(),
+            values: select_values(&self.values, &indexes),
+        }
     }
 }
 
 /// Returns the values at the given indexes.
-pub fn picked(values: &ColumnData, at: &[usize]) -> ColumnData {
+pub fn select_values(values: &ColumnData, at: &[usize]) -> ColumnData {
     match values {
         ColumnData::Float(values) => ColumnData::Float(at.iter().map(|&at| values[at]).collect()),
         ColumnData::Integer(values) => ColumnData::Integer(at.iter().map(|&at| values[at]).collect()),

@@ -10,9 +10,9 @@ use hashbrown::HashMap;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypeConflict};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::store::DropReason;
-use tidemark_line_protocol::{Flow, Parser, Point, Points, Refusal, Scratch, Sink, Step};
+use tidemark_line_protocol::{Flow, Parser, Point, Points, Rejection, Scratch, Sink, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
-use tidemark_runtime::retention_clock::settled;
+use tidemark_runtime::retention_clock::retention_time;
 
 use crate::cores::Cores;
 use crate::write::WriteRequest;
@@ -26,21 +26,21 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Limit on the text formatted from points. Points share their names, so the text can be much larger than the
 /// input.
-const MADE_BYTES_MAX: usize = 1 << 20;
+const FORMATTED_BYTES_MAX: usize = 1 << 20;
 
 /// Lines checked before yielding to other tasks.
-const LINES_AT_ONCE: usize = 256;
+const LINES_PER_YIELD: usize = 256;
 
 /// A rejected line and the reason for its rejection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefusedLine {
+pub struct RejectedLine {
     /// The line's byte offset in the body, or the point's index.
     pub at: usize,
     pub text: String,
     pub reason: String,
 }
 
-impl RefusedLine {
+impl RejectedLine {
     pub fn new(at: usize, line: &[u8], reason: String) -> Self {
         let mut text = String::from_utf8_lossy(line).into_owned();
         text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
@@ -50,76 +50,84 @@ impl RefusedLine {
 
 /// Returns the rejected lines of a body. If `is_truncated` is set, the last line may be incomplete and is
 /// ignored.
-pub async fn refused_lines(
+pub async fn find_rejected_lines(
     cores: &Cores,
     request: &WriteRequest<'_>,
     body: &[u8],
-    is_cut: bool,
-) -> Vec<RefusedLine> {
+    is_truncated: bool,
+) -> Vec<RejectedLine> {
     let data = cores.view().current();
     let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
         return Vec::new();
     };
     let mut types = KnownTypes { cores, known: HashMap::new() };
     let mut parser = Parser::new(request.options(), Scratch::default());
-    let mut refused: Vec<(Range<usize>, Option<String>)> = Vec::new();
-    let mut read = 0;
-    while refused.len() < LINES_MAX {
+    let mut rejected: Vec<(Range<usize>, Option<String>)> = Vec::new();
+    let mut lines_read = 0;
+    while rejected.len() < LINES_MAX {
         let (start, failed) = (parser.consumed(), parser.lines_failed());
-        let mut line = Line::new(policy, request);
+        let mut line = LineValidator::new(policy, request);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut line, 1);
         let text = start..parser.consumed().min(body.len());
-        if is_cut && text.end == body.len() {
+        if is_truncated && text.end == body.len() {
             break;
         }
         if parser.lines_failed() > failed {
-            refused.push((text, None));
+            rejected.push((text, None));
         } else if let Some(reason) = line.reason(&mut types).await {
-            refused.push((text, Some(reason)));
+            rejected.push((text, Some(reason)));
         }
         if step == Step::Done {
             break;
         }
-        read += 1;
-        if read % LINES_AT_ONCE == 0 {
+        lines_read += 1;
+        if lines_read % LINES_PER_YIELD == 0 {
             futures_lite::future::yield_now().await;
         }
     }
     let errors = parser.into_errors().0.unwrap_or_default();
-    told(body, refused, &errors)
+    attach_reasons(body, rejected, &errors)
 }
 
 /// Returns the rejected points, formatted as lines.
-pub async fn refused_points(cores: &Cores, request: &WriteRequest<'_>, points: &Points) -> Vec<RefusedLine> {
+pub async fn find_rejected_points(
+    cores: &Cores,
+    request: &WriteRequest<'_>,
+    points: &Points,
+) -> Vec<RejectedLine> {
     let data = cores.view().current();
     let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
         return Vec::new();
     };
     let mut types = KnownTypes { cores, known: HashMap::new() };
-    let (mut refused, mut bytes) = (Vec::new(), 0);
+    let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
-        let mut line = Line::new(policy, request);
+        let mut line = LineValidator::new(policy, request);
         points.step(&mut { at }, &mut line, 1);
         if let Some(reason) = line.reason(&mut types).await {
-            let line = RefusedLine::new(at, &points.line(at), reason);
+            let line = RejectedLine::new(at, &points.line(at), reason);
             bytes += line.text.len() + line.reason.len();
-            refused.push(line);
+            rejected.push(line);
         }
-        if refused.len() == LINES_MAX || bytes >= MADE_BYTES_MAX {
+        if rejected.len() == LINES_MAX || bytes >= FORMATTED_BYTES_MAX {
             break;
         }
-        if at % LINES_AT_ONCE == 0 {
+        if at % LINES_PER_YIELD == 0 {
             futures_lite::future::yield_now().await;
         }
     }
-    refused
+    rejected
 }
 
 /// Builds the rejected lines. A line without a reason takes the next one from `errors`, whose entries have
 /// the form `unable to parse '<line>': <reason>`.
-fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &str) -> Vec<RefusedLine> {
-    let lines = refused.into_iter().map(|(range, reason)| {
+fn attach_reasons(
+    body: &[u8],
+    rejected: Vec<(Range<usize>, Option<String>)>,
+    mut errors: &str,
+) -> Vec<RejectedLine> {
+    let lines = rejected.into_iter().map(|(range, reason)| {
         let at = range.start;
         let text = String::from_utf8_lossy(&body[range]);
         let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
@@ -135,30 +143,30 @@ fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &
             errors = rest;
             reason.to_owned()
         });
-        RefusedLine::new(at, text.as_bytes(), reason)
+        RejectedLine::new(at, text.as_bytes(), reason)
     });
     lines.collect()
 }
 
 /// A sink that validates a single line.
-struct Line<'p> {
+struct LineValidator<'p> {
     policy: &'p RetentionPolicyInfo,
-    oldest_kept: i64,
-    refusal: Option<String>,
+    retention_cutoff: i64,
+    rejection: Option<String>,
     /// Set if the line is valid apart from possible field type conflicts.
     fields: Option<(Arc<ShardGroupInfo>, Vec<FieldDefinition>)>,
 }
 
-impl<'p> Line<'p> {
+impl<'p> LineValidator<'p> {
     fn new(policy: &'p RetentionPolicyInfo, request: &WriteRequest<'_>) -> Self {
-        let oldest_kept = policy.oldest_kept(settled(request.now));
-        Self { policy, oldest_kept, refusal: None, fields: None }
+        let retention_cutoff = policy.retention_cutoff(retention_time(request.now));
+        Self { policy, retention_cutoff, rejection: None, fields: None }
     }
 
     /// Returns the reason if the line was rejected.
     async fn reason(self, types: &mut KnownTypes<'_>) -> Option<String> {
-        if self.refusal.is_some() {
-            return self.refusal;
+        if self.rejection.is_some() {
+            return self.rejection;
         }
         let (group, fields) = self.fields?;
         let conflict = types.conflict(&group, fields).await?;
@@ -166,10 +174,10 @@ impl<'p> Line<'p> {
     }
 }
 
-impl Sink for Line<'_> {
+impl Sink for LineValidator<'_> {
     fn point(&mut self, point: &Point<'_>) -> Flow {
-        if point.timestamp < self.oldest_kept {
-            self.refusal = Some(BEYOND_POLICY.to_owned());
+        if point.timestamp < self.retention_cutoff {
+            self.rejection = Some(BEYOND_POLICY.to_owned());
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
             let fields = point.shape.fields.iter().map(|(field_type, name)| FieldDefinition {
                 measurement: point.shape.measurement.clone(),
@@ -181,8 +189,8 @@ impl Sink for Line<'_> {
         Flow::Continue
     }
 
-    fn refuse(&mut self, _: u32, reason: &Refusal<'_>) {
-        self.refusal = Some(reason.to_string());
+    fn reject(&mut self, _: u32, reason: &Rejection<'_>) {
+        self.rejection = Some(reason.to_string());
     }
 }
 
@@ -196,31 +204,35 @@ impl KnownTypes<'_> {
     async fn conflict(
         &mut self,
         group: &ShardGroupInfo,
-        given: Vec<FieldDefinition>,
+        fields: Vec<FieldDefinition>,
     ) -> Option<FieldTypeConflict> {
         let key = |field: &FieldDefinition| (group.id.0, field.measurement.clone(), field.field.clone());
         let unknown: Vec<_> =
-            given.iter().filter(|field| !self.known.contains_key(&key(field))).cloned().collect();
+            fields.iter().filter(|field| !self.known.contains_key(&key(field))).cloned().collect();
         if !unknown.is_empty() {
-            for field in self.ask(group, unknown).await {
+            for field in self.fetch_types(group, unknown).await {
                 self.known.insert(key(&field), field);
             }
         }
-        given.into_iter().find_map(|field| {
+        fields.into_iter().find_map(|field| {
             let existing = self.known.get(&key(&field))?.field_type;
-            let FieldDefinition { measurement, field, field_type: given } = field;
-            (existing != given).then_some(FieldTypeConflict { measurement, field, given, existing })
+            let FieldDefinition { measurement, field, field_type: fields } = field;
+            (existing != fields).then_some(FieldTypeConflict { measurement, field, given: fields, existing })
         })
     }
 
     /// Looks up registered field types. The write has already registered the fields, so this adds none.
-    async fn ask(&self, group: &ShardGroupInfo, asked: Vec<FieldDefinition>) -> Vec<FieldDefinition> {
-        if group.registrar == NodeId(self.cores.node()) {
-            return self.cores.register_fields(group.id, asked).await.unwrap_or_default();
+    async fn fetch_types(
+        &self,
+        group: &ShardGroupInfo,
+        requested: Vec<FieldDefinition>,
+    ) -> Vec<FieldDefinition> {
+        if group.type_authority == NodeId(self.cores.node()) {
+            return self.cores.register_fields(group.id, requested).await.unwrap_or_default();
         }
         let Some(types) = self.cores.field_types() else { return Vec::new() };
         let types = types.borrow();
-        let known = asked.into_iter().filter_map(|field| {
+        let known = requested.into_iter().filter_map(|field| {
             let field_type = types.field_type(group.id, &field.measurement, &field.field)?;
             Some(FieldDefinition { field_type, ..field })
         });
@@ -233,13 +245,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bad_line_gets_its_reason_from_the_text_about_all() {
+    fn parse_errors_are_matched_to_their_lines() {
         let body = b"m v=\nm v=1\n  n,a v=\"x\ny\"  \nm t=1";
-        let refused = vec![(0..5, None), (5..11, Some("beyond".to_owned())), (11..27, None)];
+        let rejected = vec![(0..5, None), (5..11, Some("beyond".to_owned())), (11..27, None)];
         let errors = "unable to parse 'm v=': missing field value\n\
             unable to parse 'n,a v=\"x\ny\"  ': missing tag value";
-        let lines = told(body, refused, errors);
-        let line = |at, text: &str, reason: &str| RefusedLine::new(at, text.as_bytes(), reason.to_owned());
+        let lines = attach_reasons(body, rejected, errors);
+        let line = |at, text: &str, reason: &str| RejectedLine::new(at, text.as_bytes(), reason.to_owned());
         let want = [
             line(0, "m v=", "missing field value"),
             line(5, "m v=1", "beyond"),

@@ -18,19 +18,19 @@ use tidemark_query::Reject;
 
 use super::{Consistency, WriteError, WriteRequest, Written};
 use crate::cores::{CoreRequest, Cores};
-use classify::{RefusedLine, refused_lines, refused_points};
+use classify::{RejectedLine, find_rejected_lines, find_rejected_points};
 
 /// Only this many bytes of a body are checked.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Limit on the queued bytes per core. Further rejected writes are not recorded.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// Estimated size of a queue entry, excluding its content.
-const WAITING_BYTES: usize = 512;
+const ENTRY_OVERHEAD_BYTES: usize = 512;
 
 /// Approximate number of lines per message to core 0, so that small bodies share a message.
-const LINES_SENT: usize = 1_000;
+const LINES_PER_MESSAGE: usize = 1_000;
 
 /// The clients that sent a batch. Different parts may come from different clients.
 #[derive(Debug, Clone, Default)]
@@ -42,35 +42,35 @@ pub struct Senders {
 }
 
 impl Senders {
-    pub fn one(user: &str, peer: Peer) -> Self {
+    pub fn single(user: &str, peer: Peer) -> Self {
         Self { user: user.to_owned(), parts: vec![(0, peer)] }
     }
 
     /// Records that the input from position `at` onward comes from `peer`.
-    pub fn note(&mut self, at: usize, peer: Peer) {
+    pub fn record(&mut self, at: usize, peer: Peer) {
         if self.parts.last().is_none_or(|(_, last)| *last != peer) {
             self.parts.push((at, peer));
         }
     }
 
-    fn of(&self, at: usize) -> String {
+    fn sender_at(&self, at: usize) -> String {
         let part = self.parts.partition_point(|(start, _)| *start <= at).checked_sub(1);
         let peer = part.map_or(String::new(), |part| self.parts[part].1.to_string());
         if self.user.is_empty() { peer } else { format!("{}@{peer}", self.user) }
     }
 }
 
-enum Content {
+enum Payload {
     /// A body, and whether it was truncated.
     Lines(Vec<u8>, bool),
     Points(Points),
     /// Lines that are already known to be rejected.
-    Refused(Vec<RefusedLine>),
+    Rejected(Vec<RejectedLine>),
 }
 
 /// A rejected write that is queued for checking.
-struct Waiting {
-    content: Content,
+struct QueuedWrite {
+    payload: Payload,
     senders: Senders,
     database: String,
     /// The id that the name had at the time of the write; `None` if there was no such database.
@@ -80,13 +80,13 @@ struct Waiting {
     now: i64,
     unsigned: bool,
     validate_keys: bool,
-    _place: Place,
+    _reservation: QueueReservation,
 }
 
 /// A reservation of queue bytes, released on drop.
-struct Place(Rc<Cell<usize>>, usize);
+struct QueueReservation(Rc<Cell<usize>>, usize);
 
-impl Drop for Place {
+impl Drop for QueueReservation {
     fn drop(&mut self) {
         self.0.set(self.0.get() - self.1);
     }
@@ -94,78 +94,78 @@ impl Drop for Place {
 
 /// One core's queue of rejected writes. Cheap to clone.
 #[derive(Clone)]
-pub struct Rejects {
-    sender: flume::Sender<Waiting>,
-    waiting: flume::Receiver<Waiting>,
+pub struct RejectCollector {
+    sender: flume::Sender<QueuedWrite>,
+    receiver: flume::Receiver<QueuedWrite>,
     bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
     view: Rc<OnceCell<View>>,
 }
 
-impl Default for Rejects {
+impl Default for RejectCollector {
     fn default() -> Self {
         // `QUEUE_BYTES_MAX` bounds this channel.
-        let (sender, waiting) = flume::unbounded();
-        Self { sender, waiting, bytes: Rc::default(), view: Rc::default() }
+        let (sender, receiver) = flume::unbounded();
+        Self { sender, receiver, bytes: Rc::default(), view: Rc::default() }
     }
 }
 
 /// Returns whether a write failed because of its content, so that a retry would fail too.
-pub fn is_refusal(written: &Result<Written, WriteError>) -> bool {
-    matches!(written, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
+pub fn is_rejection(result: &Result<Written, WriteError>) -> bool {
+    matches!(result, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
 }
 
-impl Rejects {
+impl RejectCollector {
     /// Queues a line protocol body for checking if any of it was rejected.
-    pub fn note_lines(
+    pub fn record_lines(
         &self,
         request: &WriteRequest<'_>,
-        written: &Result<Written, WriteError>,
+        result: &Result<Written, WriteError>,
         lines: &[u8],
         senders: impl FnOnce() -> Senders,
     ) {
-        if is_refusal(written) {
-            let looked = &lines[..lines.len().min(BODY_BYTES_MAX)];
-            let is_cut = looked.len() < lines.len();
-            self.add(request, looked.len(), || (Content::Lines(looked.to_vec(), is_cut), senders()));
+        if is_rejection(result) {
+            let prefix = &lines[..lines.len().min(BODY_BYTES_MAX)];
+            let is_truncated = prefix.len() < lines.len();
+            self.add(request, prefix.len(), || (Payload::Lines(prefix.to_vec(), is_truncated), senders()));
         }
     }
 
     /// Queues points from another protocol for checking if any were rejected.
-    pub fn note_points(
+    pub fn record_points(
         &self,
         request: &WriteRequest<'_>,
-        written: &Result<Written, WriteError>,
+        result: &Result<Written, WriteError>,
         points: Points,
         senders: impl FnOnce() -> Senders,
     ) {
-        if is_refusal(written) {
-            self.add(request, points.bytes(), || (Content::Points(points), senders()));
+        if is_rejection(result) {
+            self.add(request, points.bytes(), || (Payload::Points(points), senders()));
         }
     }
 
     /// Queues unparsable input from another protocol. `request` identifies the intended destination.
-    pub fn note_texts(
+    pub fn record_unparsable(
         &self,
         request: &WriteRequest<'_>,
-        refused: Vec<RefusedLine>,
+        rejected: Vec<RejectedLine>,
         senders: impl FnOnce() -> Senders,
     ) {
-        if !refused.is_empty() {
-            let bytes = refused.iter().map(|line| line.text.len() + line.reason.len()).sum();
-            self.add(request, bytes, || (Content::Refused(refused), senders()));
+        if !rejected.is_empty() {
+            let bytes = rejected.iter().map(|line| line.text.len() + line.reason.len()).sum();
+            self.add(request, bytes, || (Payload::Rejected(rejected), senders()));
         }
     }
 
-    fn add(&self, request: &WriteRequest<'_>, bytes: usize, given: impl FnOnce() -> (Content, Senders)) {
-        let bytes = bytes + WAITING_BYTES;
-        if self.bytes.get() + bytes > WAITING_BYTES_MAX {
+    fn add(&self, request: &WriteRequest<'_>, bytes: usize, build: impl FnOnce() -> (Payload, Senders)) {
+        let bytes = bytes + ENTRY_OVERHEAD_BYTES;
+        if self.bytes.get() + bytes > QUEUE_BYTES_MAX {
             return;
         }
         self.bytes.set(self.bytes.get() + bytes);
-        let (content, senders) = given();
-        let waiting = Waiting {
-            content,
+        let (payload, senders) = build();
+        let queued = QueuedWrite {
+            payload,
             senders,
             database: request.database.to_owned(),
             database_id: self.view.get().and_then(|view| Some(view.current().database(request.database)?.id)),
@@ -174,33 +174,33 @@ impl Rejects {
             now: request.now,
             unsigned: request.unsigned,
             validate_keys: request.validate_keys,
-            _place: Place(Rc::clone(&self.bytes), bytes),
+            _reservation: QueueReservation(Rc::clone(&self.bytes), bytes),
         };
-        let _ = self.sender.send(waiting);
+        let _ = self.sender.send(queued);
     }
 
     /// Checks queued writes until all clones of the collector are dropped.
-    pub fn look_through(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
+    pub fn run(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
         self.view.get_or_init(|| cores.view().clone());
-        let waiting = self.waiting.clone();
+        let receiver = self.receiver.clone();
         async move {
-            while let Ok(first) = waiting.recv_async().await {
-                let mut rejects = first.look(&cores).await;
-                while rejects.len() < LINES_SENT
-                    && let Ok(next) = waiting.try_recv()
+            while let Ok(first) = receiver.recv_async().await {
+                let mut rejects = first.find_rejects(&cores).await;
+                while rejects.len() < LINES_PER_MESSAGE
+                    && let Ok(next) = receiver.try_recv()
                 {
-                    rejects.extend(next.look(&cores).await);
+                    rejects.extend(next.find_rejects(&cores).await);
                 }
                 // Ignore errors, because the process exits if a core dies.
-                let _ = cores.ask(0, CoreRequest::KeepRejects(rejects)).await;
+                let _ = cores.execute(0, CoreRequest::StoreRejects(rejects)).await;
             }
         }
     }
 }
 
-impl Waiting {
+impl QueuedWrite {
     /// Returns the rejected lines of this write.
-    async fn look(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
+    async fn find_rejects(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
         let Some(database_id) = self.database_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
@@ -211,17 +211,19 @@ impl Waiting {
             unsigned: self.unsigned,
             validate_keys: self.validate_keys,
         };
-        let refused = match self.content {
-            Content::Lines(lines, is_cut) => refused_lines(cores, &request, &lines, is_cut).await,
-            Content::Points(points) => refused_points(cores, &request, &points).await,
-            Content::Refused(refused) => refused,
+        let rejected = match self.payload {
+            Payload::Lines(lines, is_truncated) => {
+                find_rejected_lines(cores, &request, &lines, is_truncated).await
+            }
+            Payload::Points(points) => find_rejected_points(cores, &request, &points).await,
+            Payload::Rejected(rejected) => rejected,
         };
-        let rejects = refused.into_iter().map(|line| Reject {
+        let rejects = rejected.into_iter().map(|line| Reject {
             time_ns: request.now,
             database: request.database.to_owned(),
             retention_policy: request.retention_policy.to_owned(),
             precision: request.precision.token().to_owned(),
-            sender: self.senders.of(line.at),
+            sender: self.senders.sender_at(line.at),
             reason: line.reason,
             line: line.text,
         });
@@ -236,42 +238,43 @@ mod tests {
     use super::*;
     use crate::write::tests::request;
 
-    fn refused() -> Result<Written, WriteError> {
+    fn parse_failure() -> Result<Written, WriteError> {
         Err(WriteError::Unparsable(String::new()))
     }
 
     #[test]
-    fn each_part_of_a_text_has_its_sender() {
+    fn positions_map_to_their_senders() {
         let peer = |last: u8| Peer::Udp(IpAddr::from([10, 0, 0, last]));
         let mut senders = Senders::default();
-        assert_eq!(senders.of(0), "");
+        assert_eq!(senders.sender_at(0), "");
         for (at, from) in [(0, 1), (10, 1), (20, 2), (30, 1)] {
-            senders.note(at, peer(from));
+            senders.record(at, peer(from));
         }
         assert_eq!(senders.parts.len(), 3);
-        let found = [0, 19, 20, 29, 30, 99].map(|at| senders.of(at).pop());
+        let found = [0, 19, 20, 29, 30, 99].map(|at| senders.sender_at(at).pop());
         assert_eq!(found, ['1', '1', '2', '2', '1', '1'].map(Some));
-        assert_eq!(Senders::one("eva", peer(1)).of(7), "eva@10.0.0.1");
+        assert_eq!(Senders::single("eva", peer(1)).sender_at(7), "eva@10.0.0.1");
     }
 
     #[test]
-    fn what_waits_is_bounded_and_only_refusals_are_kept() {
-        let rejects = Rejects::default();
-        rejects.note_lines(&request(""), &Ok(Written::default()), b"m v=1", || {
+    fn queue_is_bounded_and_holds_only_rejections() {
+        let rejects = RejectCollector::default();
+        rejects.record_lines(&request(""), &Ok(Written::default()), b"m v=1", || {
             panic!("a successful write must not be queued")
         });
-        rejects.note_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || {
+        rejects.record_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || {
             panic!("a timed-out write must not be queued")
         });
-        assert!(rejects.waiting.is_empty());
+        assert!(rejects.receiver.is_empty());
         let body = vec![b'x'; 3 * BODY_BYTES_MAX];
         for _ in 0..10 {
-            rejects.note_lines(&request(""), &refused(), &body, Senders::default);
+            rejects.record_lines(&request(""), &parse_failure(), &body, Senders::default);
         }
-        assert_eq!(rejects.waiting.len(), 3);
-        drop(rejects.waiting.drain());
+        assert_eq!(rejects.receiver.len(), 3);
+        drop(rejects.receiver.drain());
         assert_eq!(rejects.bytes.get(), 0);
-        (0..100_000).for_each(|_| rejects.note_lines(&request(""), &refused(), b"m", Senders::default));
-        assert!(rejects.waiting.len() < 10_000);
+        (0..100_000)
+            .for_each(|_| rejects.record_lines(&request(""), &parse_failure(), b"m", Senders::default));
+        assert!(rejects.receiver.len() < 10_000);
     }
 }

@@ -5,61 +5,70 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::notify::Signal;
-use tidemark_meta::Data;
+use tidemark_meta::ClusterMeta;
 
-use crate::write::{Consistency, Routed, WriteError};
+use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The in-flight batches of a write and their acknowledgments.
-pub struct Round {
-    pub batches: Vec<Routed>,
+pub struct AckTracker {
+    pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
-    progress: RefCell<Vec<Progress>>,
+    progress: RefCell<Vec<BatchAcks>>,
     /// Raised on every response.
     pub changed: Signal,
 }
 
 /// The state of one batch. Only owners that count toward the consistency level are included.
-struct Progress {
-    wanted: usize,
-    taken: usize,
-    open: usize,
+struct BatchAcks {
+    required: usize,
+    acked: usize,
+    outstanding: usize,
     /// Owners that may accept the batch, now or on a retry.
-    able: usize,
+    eligible: usize,
     /// The first error from an eligible owner, or the size error that left too few owners eligible.
-    refusal: Option<WriteError>,
+    rejection: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
 }
 
-impl Progress {
+impl BatchAcks {
     fn is_met(&self) -> bool {
-        !self.is_dropped && self.taken >= self.wanted
+        !self.is_dropped && self.acked >= self.required
     }
 
-    fn is_lost(&self) -> bool {
-        self.is_dropped || self.taken + self.open < self.wanted
+    fn has_failed(&self) -> bool {
+        self.is_dropped || self.acked + self.outstanding < self.required
     }
 
     fn error(&self) -> WriteError {
-        match &self.refusal {
+        match &self.rejection {
             _ if self.is_dropped => WriteError::shard_dropped(),
             Some(error @ WriteError::TooLarge(_)) => error.clone(),
             // Some owners have stored the batch, or still may.
-            _ if self.taken + self.open > 0 => WriteError::too_few_replicas(),
-            Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
+            _ if self.acked + self.outstanding > 0 => WriteError::too_few_replicas(),
+            Some(WriteError::ConsistencyNotMet(reason)) => {
+                WriteError::ConsistencyNotMet(format!("write failed: {reason}"))
+            }
             // Return a local error unchanged, as a single node would.
-            Some(refusal) => refusal.clone(),
-            None => WriteError::Unreached("write failed".to_owned()),
+            Some(rejection) => rejection.clone(),
+            None => WriteError::ConsistencyNotMet("write failed".to_owned()),
         }
     }
 }
 
-impl Round {
-    pub fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
+impl AckTracker {
+    pub fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
         let progress = batches.iter().map(|routed| {
-            let open = routed.shard().serving().count();
-            let wanted = consistency.required(open);
-            Progress { wanted, taken: 0, open, able: open, refusal: None, is_dropped: false }
+            let outstanding = routed.shard().serving().count();
+            let required = consistency.required(outstanding);
+            BatchAcks {
+                required,
+                acked: 0,
+                outstanding,
+                eligible: outstanding,
+                rejection: None,
+                is_dropped: false,
+            }
         });
         let progress = RefCell::new(progress.collect());
         Self { batches, consistency, progress, changed: Signal::new() }
@@ -76,39 +85,39 @@ impl Round {
         by_node
     }
 
-    pub fn taken(&self, at: usize, node: NodeId) {
-        self.note(at, node, |progress| progress.taken += 1);
+    pub fn record_ack(&self, at: usize, node: NodeId) {
+        self.record_response(at, node, |progress| progress.acked += 1);
     }
 
-    pub fn refused(&self, at: usize, node: NodeId, error: WriteError) {
-        self.note(at, node, |progress| {
+    pub fn record_rejection(&self, at: usize, node: NodeId, error: WriteError) {
+        self.record_response(at, node, |progress| {
             if !matches!(error, WriteError::TooLarge(_)) {
-                progress.refusal.get_or_insert(error);
+                progress.rejection.get_or_insert(error);
                 return;
             }
-            progress.able -= 1;
-            if progress.able < progress.wanted {
-                progress.refusal = Some(error);
+            progress.eligible -= 1;
+            if progress.eligible < progress.required {
+                progress.rejection = Some(error);
             }
         });
     }
 
-    pub fn dropped(&self, at: usize) {
+    pub fn mark_dropped(&self, at: usize) {
         self.progress.borrow_mut()[at].is_dropped = true;
         self.changed.raise();
     }
 
     /// Fails the batches whose shards are no longer in `metadata`.
-    pub fn follow(&self, catalogue: &Data) {
-        let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(catalogue));
-        gone.for_each(|(at, _)| self.dropped(at));
+    pub fn fail_dropped_shards(&self, metadata: &ClusterMeta) {
+        let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(metadata));
+        gone.for_each(|(at, _)| self.mark_dropped(at));
     }
 
-    fn note(&self, at: usize, node: NodeId, answer: impl FnOnce(&mut Progress)) {
+    fn record_response(&self, at: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
         if self.batches[at].shard().serving().any(|serving| serving == node) {
             let mut progress = self.progress.borrow_mut();
-            progress[at].open -= 1;
-            answer(&mut progress[at]);
+            progress[at].outstanding -= 1;
+            update(&mut progress[at]);
         }
         self.changed.raise();
     }
@@ -116,19 +125,19 @@ impl Round {
     pub fn is_decided(&self) -> bool {
         let progress = self.progress.borrow();
         let waits_for_all = self.consistency == Consistency::Reachable;
-        let is_done = |batch: &Progress| batch.is_met() && !(waits_for_all && batch.open > 0);
-        progress.iter().all(is_done) || progress.iter().any(Progress::is_lost)
+        let is_done = |batch: &BatchAcks| batch.is_met() && !(waits_for_all && batch.outstanding > 0);
+        progress.iter().all(is_done) || progress.iter().any(BatchAcks::has_failed)
     }
 
     /// Returns an error for each batch that has not met the level. If one batch has failed, those still in
     /// flight get its error instead of a timeout.
     pub fn errors(&self) -> Vec<Option<WriteError>> {
         let progress = self.progress.borrow();
-        let lost = progress.iter().find(|progress| progress.is_lost()).map(Progress::error);
-        let error = |progress: &Progress| match progress {
+        let failed = progress.iter().find(|progress| progress.has_failed()).map(BatchAcks::error);
+        let error = |progress: &BatchAcks| match progress {
             met if met.is_met() => None,
-            lost if lost.is_lost() => Some(lost.error()),
-            _ => Some(lost.clone().unwrap_or(WriteError::Timeout)),
+            failed if failed.has_failed() => Some(failed.error()),
+            _ => Some(failed.clone().unwrap_or(WriteError::Timeout)),
         };
         progress.iter().map(error).collect()
     }

@@ -34,20 +34,20 @@ use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
-use tidemark_meta::{Data, MetaError};
+use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::Pool;
 use tidemark_runtime::{Priority, Runtime};
 
-use super::{Backend, Consistency, LocalCores, Routed, WriteError, field_types};
+use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
 use crate::cluster::handoff::gaps::Gap;
 use crate::cluster::handoff::{Hints, PROCESSOR};
-use crate::cluster::replication::remote_write::{Taken, put_batch, taken_from_call};
+use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
-use crate::cluster::{Call, NodeState, Nodes};
-use crate::cores::{Cores, CounterValues, GapClocks, TaggedStats, UnderWay};
-use acks::Round;
-use registrars::Registrars;
-use retry_filter::Repeats;
+use crate::cluster::{NodeState, Nodes, RpcMethod};
+use crate::cores::{Cores, CounterValues, GapClocks, InFlightWrites, TaggedStats};
+use acks::AckTracker;
+use registrars::AuthorityClient;
+use retry_filter::RetryFilter;
 
 /// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
 /// immediately.
@@ -55,46 +55,50 @@ const NODE_BYTES_MAX: u64 = 32 << 20;
 
 /// A node that is unreachable for this long gets no shards in new shard groups. This is longer than a restart
 /// takes.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const PLACEMENT_DOWNTIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long to wait for the local metadata to catch up with an owner's.
-const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
-const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
+const METADATA_WAIT_MAX: Duration = Duration::from_secs(1);
+const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// At [`Consistency::Any`], a hint is stored once an owner exceeds both this delay and `HINT_DELAY_FACTOR`
 /// times its usual response time.
-const PATIENCE_MIN: Duration = Duration::from_millis(50);
-const PATIENCE_REPLIES: u64 = 8;
+const HINT_DELAY_MIN: Duration = Duration::from_millis(50);
+const HINT_DELAY_FACTOR: u64 = 8;
 
 /// At [`Consistency::Reachable`], the delay before a hint is stored for an owner that is not already slow.
-const REACHED_MAX: Duration = Duration::from_millis(500);
+const REACHABLE_HINT_DELAY: Duration = Duration::from_millis(500);
 
 /// The local node's role in a replicated write.
-pub trait Local: Backend + Clone + 'static {
+pub trait LocalReplica: Backend + Clone + 'static {
     /// Returns the tracker of writes that are being replicated.
-    fn under_way(&self) -> &UnderWay;
+    fn in_flight(&self) -> &InFlightWrites;
 
     /// Returns this core's field type cache, or `None` during startup and shutdown.
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>>;
 
     /// Creates a shard group. It avoids the `unreachable` nodes if enough others are available.
-    async fn make_group(
+    async fn create_group(
         &self,
         database: &str,
         policy: &str,
         timestamp: i64,
-        silent: Vec<NodeId>,
+        unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError>;
 
     /// Moves a shard group's field type authority to a node that is not in `unreachable`.
-    async fn move_registrar(&self, group: ShardGroupId, silent: Vec<NodeId>) -> Result<(), MetaError>;
+    async fn move_type_authority(
+        &self,
+        group: ShardGroupId,
+        unreachable: Vec<NodeId>,
+    ) -> Result<(), MetaError>;
 
     /// Registers fields on this node, as the shard group's type authority.
     async fn register_fields(
         &self,
         nodes: &dyn Nodes,
         group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, String>;
 }
 
@@ -102,98 +106,98 @@ pub trait Local: Backend + Clone + 'static {
 #[derive(Clone)]
 pub struct Replicas<L> {
     local: L,
-    others: Rc<OnceCell<Others>>,
-    repeats: Rc<Repeats>,
+    peers: Rc<OnceCell<PeerContext>>,
+    retry_filter: Rc<RetryFilter>,
 }
 
 /// The state needed to write to other nodes.
-pub struct Others {
+pub struct PeerContext {
     pub nodes: Rc<dyn Nodes>,
     pub hints: Rc<dyn Hints>,
     pub runtime: Runtime,
     /// How long to wait for owners.
     pub write_timeout: Duration,
     /// The bytes in flight to each node.
-    pub waiting: RefCell<BTreeMap<NodeId, Pool>>,
+    pub send_credits: RefCell<BTreeMap<NodeId, Pool>>,
 }
 
-impl Others {
-    fn waiting_for(&self, node: NodeId) -> Pool {
-        self.waiting.borrow_mut().entry(node).or_insert_with(|| Pool::new(NODE_BYTES_MAX)).clone()
+impl PeerContext {
+    fn credit_for(&self, node: NodeId) -> Pool {
+        self.send_credits.borrow_mut().entry(node).or_insert_with(|| Pool::new(NODE_BYTES_MAX)).clone()
     }
 }
 
 impl Replicas<LocalCores> {
     /// Creates a coordinator that writes only locally until [`join`](Self::join).
     pub fn new(cores: Cores, slices: u32) -> Self {
-        Self::alone(LocalCores::new(cores, slices))
+        Self::standalone(LocalCores::new(cores, slices))
     }
 }
 
-impl<L: Local> Replicas<L> {
-    pub fn alone(local: L) -> Self {
-        Self { local, others: Rc::default(), repeats: Rc::default() }
+impl<L: LocalReplica> Replicas<L> {
+    pub fn standalone(local: L) -> Self {
+        Self { local, peers: Rc::default(), retry_filter: Rc::default() }
     }
 
     /// Enables replication to other nodes. Panics if called twice.
-    pub fn join(&self, others: Others) {
-        assert!(self.others.set(others).is_ok(), "BUG: the node joined the cluster twice");
+    pub fn join(&self, peers: PeerContext) {
+        assert!(self.peers.set(peers).is_ok(), "BUG: the node joined the cluster twice");
     }
 
     /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
-    pub fn silent(&self) -> Vec<NodeId> {
-        self.others.get().map_or_else(Vec::new, |others| self.silent_for(others, SILENCE_MAX))
+    pub fn unreachable_nodes(&self) -> Vec<NodeId> {
+        self.peers.get().map_or_else(Vec::new, |peers| self.unreachable_for(peers, PLACEMENT_DOWNTIME_MAX))
     }
 
-    fn silent_for(&self, others: &Others, time: Duration) -> Vec<NodeId> {
-        self.others_that(others, |node| others.nodes.silence(node) >= time)
+    fn unreachable_for(&self, peers: &PeerContext, time: Duration) -> Vec<NodeId> {
+        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= time)
     }
 
-    fn others_that(&self, others: &Others, are_so: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let data = self.local.catalogue();
-        let nodes = data.nodes.iter().map(|node| node.id).filter(|node| *node != others.nodes.this());
-        nodes.filter(|node| are_so(*node)).collect()
+    fn peers_matching(&self, peers: &PeerContext, predicate: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let data = self.local.metadata();
+        let nodes = data.nodes.iter().map(|node| node.id).filter(|node| *node != peers.nodes.local_id());
+        nodes.filter(|node| predicate(*node)).collect()
     }
 
     /// Returns the oldest HLC timestamp among the hints for each node, or `None` if that is not known yet.
-    pub fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
-        self.others.get()?.hints.oldest()
+    pub fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.peers.get()?.hints.oldest()
     }
 
     /// Returns the writes that nodes are missing and that no longer have hints.
     pub fn gaps(&self) -> GapClocks {
-        self.others.get().map_or_else(GapClocks::default, |others| others.hints.gaps())
+        self.peers.get().map_or_else(GapClocks::default, |peers| peers.hints.gaps())
     }
 
     /// Stores encoded batches as hints for all other owners of their shards.
-    pub async fn keep_for_others(
+    pub async fn hint_other_owners(
         &self,
         writes: &[(ShardRef, Vec<u8>)],
     ) -> Result<(), tidemark_engine::Error> {
-        let Some(others) = self.others.get() else { return Ok(()) };
-        let data = self.local.catalogue();
+        let Some(peers) = self.peers.get() else { return Ok(()) };
+        let data = self.local.metadata();
         let mut by_node: BTreeMap<NodeId, Vec<Entry<'_>>> = BTreeMap::new();
         for (ShardRef { shard, group }, batch) in writes {
             let owners = data.live_group(*group).and_then(|group| group.shard(*shard));
             let owners = owners.into_iter().flat_map(|shard| &shard.owners);
-            for owner in owners.filter(|owner| owner.node != others.nodes.this()) {
+            for owner in owners.filter(|owner| owner.node != peers.nodes.local_id()) {
                 let entry = Entry::Write { shard: *shard, group: *group, batch };
                 by_node.entry(owner.node).or_default().push(entry);
             }
         }
         for (node, entries) in by_node {
-            others.hints.keep(node, &entries).await?;
+            peers.hints.enqueue(node, &entries).await?;
         }
         Ok(())
     }
 
     /// Returns the hinted handoff statistics.
     pub fn statistics(&self) -> Vec<TaggedStats> {
-        self.others.get().map_or_else(Vec::new, |others| others.hints.statistics())
+        self.peers.get().map_or_else(Vec::new, |peers| peers.hints.statistics())
     }
 
     /// Adds the hinted handoff statistics to the core's counters.
-    pub fn count(&self, counters: &mut CounterValues) {
+    pub fn add_hint_counters(&self, counters: &mut CounterValues) {
         for statistic in self.statistics().into_iter().filter(|statistic| statistic.name == PROCESSOR) {
             for (name, value) in statistic.values {
                 match name {
@@ -209,8 +213,8 @@ impl<L: Local> Replicas<L> {
 
     async fn replicate(
         &self,
-        others: &Others,
-        batches: Vec<Routed>,
+        peers: &PeerContext,
+        batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         let Some(types) = self.local.field_types() else {
@@ -218,12 +222,12 @@ impl<L: Local> Replicas<L> {
         };
         let mut results = Vec::with_capacity(batches.len());
         let (mut sent, mut positions) = (Vec::new(), Vec::new());
-        let end_ns = others.runtime.monotonic_ns() + others.write_timeout.as_nanos() as u64;
-        let registrars = Registrars { replicas: self, others, end_ns };
+        let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
+        let authority = AuthorityClient { replicas: self, peers, deadline_ns };
         for (at, mut routed) in batches.into_iter().enumerate() {
-            let checked = field_types::check(&mut routed, &types, &registrars).await;
+            let checked = field_types::check(&mut routed, &types, &authority).await;
             let checked = checked.and_then(|outcome| {
-                self.repeats.check(&mut routed, consistency, &*others.nodes).map(|()| outcome)
+                self.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
             });
             if checked.is_ok() && routed.write.batch.row_count() > 0 {
                 sent.push(routed);
@@ -231,32 +235,32 @@ impl<L: Local> Replicas<L> {
             }
             results.push(checked);
         }
-        let _ = others.runtime.timeout(others.write_timeout, others.hints.room()).await;
-        let (version, catalogue) = (self.local.version(), self.local.catalogue());
+        let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
+        let (version, metadata) = (self.local.version(), self.local.metadata());
         let mut all_exist = true;
         for routed in &mut sent {
             // The shards may have changed owners while the body was arriving.
-            all_exist &= routed.follow(&catalogue);
+            all_exist &= routed.refresh_owners(&metadata);
             routed.write.batch.set_version(version);
         }
-        let round = Rc::new(Round::new(sent, consistency));
-        for (node, batches) in round.by_node() {
-            let (replicas, round) = (self.clone(), Rc::clone(&round));
-            let on_its_way = self.local.under_way().begin(node, version);
-            others.runtime.spawn(Priority::Ingest, async move {
-                if let Some(others) = replicas.others.get() {
-                    replicas.deliver(others, &round, node, batches).await;
+        let acks = Rc::new(AckTracker::new(sent, consistency));
+        for (node, batches) in acks.by_node() {
+            let (replicas, acks) = (self.clone(), Rc::clone(&acks));
+            let in_flight_guard = self.local.in_flight().begin(node, version);
+            peers.runtime.spawn(Priority::Ingest, async move {
+                if let Some(peers) = replicas.peers.get() {
+                    replicas.deliver(peers, &acks, node, batches).await;
                 }
-                drop(on_its_way);
+                drop(in_flight_guard);
             });
         }
-        let decided = round.changed.until(|| round.is_decided());
-        let _ = others.runtime.timeout(others.write_timeout, decided).await;
-        let newest = self.local.catalogue();
-        if !all_exist || newest.index != catalogue.index {
-            round.follow(&newest);
+        let decided = acks.changed.until(|| acks.is_decided());
+        let _ = peers.runtime.timeout(peers.write_timeout, decided).await;
+        let newest = self.local.metadata();
+        if !all_exist || newest.index != metadata.index {
+            acks.fail_dropped_shards(&newest);
         }
-        for (at, error) in positions.into_iter().zip(round.errors()) {
+        for (at, error) in positions.into_iter().zip(acks.errors()) {
             if let Some(error) = error {
                 results[at] = Err(error);
             }
@@ -265,96 +269,100 @@ impl<L: Local> Replicas<L> {
     }
 
     /// Delivers batches to one owner, and stores hints for those that it does not accept.
-    async fn deliver(&self, others: &Others, round: &Round, node: NodeId, batches: Vec<usize>) {
-        let is_local = node == others.nodes.this();
-        let refused = match is_local {
-            true => self.store(round, node, &batches).await,
-            false => self.ask(others, round, node, &batches).await,
+    async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
+        let is_local = node == peers.nodes.local_id();
+        let rejected = match is_local {
+            true => self.write_local(acks, node, &batches).await,
+            false => self.write_remote(peers, acks, node, &batches).await,
         };
         // If the only owner definitely rejects a batch, the client gets the error and no replica needs a
         // hint.
-        let is_kept = |at: usize, error: &WriteError| {
-            round.batches[at].shard().owners.len() > 1
+        let needs_hint = |at: usize, error: &WriteError| {
+            acks.batches[at].shard().owners.len() > 1
                 || !(is_local || matches!(error, WriteError::TooLarge(_)))
         };
-        let kept: Vec<usize> =
-            refused.iter().filter(|(at, error)| is_kept(*at, error)).map(|(at, _)| *at).collect();
-        let (undecided, failed): (Vec<_>, Vec<_>) = refused.into_iter().partition(|(_, error)| {
-            round.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
+        let to_hint: Vec<usize> =
+            rejected.iter().filter(|(at, error)| needs_hint(*at, error)).map(|(at, _)| *at).collect();
+        let (undecided, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
+            acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
-        failed.into_iter().for_each(|(at, error)| round.refused(at, node, error));
-        let hinted = keep(others, round, node, &kept).await;
+        failed.into_iter().for_each(|(at, error)| acks.record_rejection(at, node, error));
+        let hinted = store_hints(peers, acks, node, &to_hint).await;
         for (at, error) in undecided {
-            match hinted.is_ok() && kept.contains(&at) {
-                true => round.taken(at, node),
-                false => round.refused(at, node, error),
+            match hinted.is_ok() && to_hint.contains(&at) {
+                true => acks.record_ack(at, node),
+                false => acks.record_rejection(at, node, error),
             }
         }
         if hinted.is_err() {
             let gaps =
-                kept.iter().map(|at| &round.batches[*at]).filter(|routed| routed.shard().owners.len() > 1);
-            let gaps = gaps.map(|Routed { write: ShardWrite { shard, group, batch }, .. }| Gap {
+                to_hint.iter().map(|at| &acks.batches[*at]).filter(|routed| routed.shard().owners.len() > 1);
+            let gaps = gaps.map(|RoutedBatch { write: ShardWrite { shard, group, batch }, .. }| Gap {
                 shard: *shard,
                 group: *group,
                 since: batch.version().0,
                 until: batch.version().0,
             });
-            others.hints.note_unkept(node, gaps.collect()).await;
+            peers.hints.record_unhinted(node, gaps.collect()).await;
         }
     }
 
     /// Sends batches to another node and returns those that it rejected. If the node reports an ownership
     /// change, waits for the newer metadata and retries once.
-    async fn ask(
+    async fn write_remote(
         &self,
-        others: &Others,
-        round: &Round,
+        peers: &PeerContext,
+        acks: &AckTracker,
         node: NodeId,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let asked = batches.iter().map(|at| (*at, round.batches[*at].shard().epoch)).collect();
-        let mut refused = ask(others, round, node, asked).await;
-        let Some(newest) = refused.iter().filter_map(|(_, refusal)| refusal.moved()).max() else {
-            return refused.into_iter().map(|(at, refusal)| (at, refusal.into())).collect();
+        let with_epochs = batches.iter().map(|at| (*at, acks.batches[*at].shard().epoch)).collect();
+        let mut rejected = try_write_remote(peers, acks, node, with_epochs).await;
+        let Some(newest) = rejected.iter().filter_map(|(_, rejection)| rejection.moved_at()).max() else {
+            return rejected.into_iter().map(|(at, rejection)| (at, rejection.into())).collect();
         };
-        let runtime = &others.runtime;
-        let end_ns = runtime.monotonic_ns() + CATALOGUE_WAIT_MAX.as_nanos() as u64;
-        while self.local.catalogue().index < newest && runtime.monotonic_ns() < end_ns {
-            runtime.sleep(CATALOGUE_LOOKS).await;
+        let runtime = &peers.runtime;
+        let deadline_ns = runtime.monotonic_ns() + METADATA_WAIT_MAX.as_nanos() as u64;
+        while self.local.metadata().index < newest && runtime.monotonic_ns() < deadline_ns {
+            runtime.sleep(METADATA_POLL_INTERVAL).await;
         }
-        let data = self.local.catalogue();
+        let data = self.local.metadata();
         let epoch = |at: usize| {
-            let ShardWrite { shard, group, .. } = &round.batches[at].write;
+            let ShardWrite { shard, group, .. } = &acks.batches[at].write;
             let shard = data.live_group(*group)?.shard(*shard)?;
             shard.is_on(node).then_some(shard.epoch)
         };
-        let again: Vec<(usize, u64)> = refused
-            .extract_if(.., |(at, refusal)| refusal.moved().is_some() && epoch(*at).is_some())
+        let retries: Vec<(usize, u64)> = rejected
+            .extract_if(.., |(at, rejection)| rejection.moved_at().is_some() && epoch(*at).is_some())
             .filter_map(|(at, _)| Some((at, epoch(at)?)))
             .collect();
-        if !again.is_empty() {
-            refused.extend(ask(others, round, node, again).await);
+        if !retries.is_empty() {
+            rejected.extend(try_write_remote(peers, acks, node, retries).await);
         }
-        refused.into_iter().map(|(at, refusal)| (at, refusal.into())).collect()
+        rejected.into_iter().map(|(at, rejection)| (at, rejection.into())).collect()
     }
 
     /// Writes batches to the local cores and returns those that were rejected.
-    async fn store(&self, round: &Round, node: NodeId, batches: &[usize]) -> Vec<(usize, WriteError)> {
+    async fn write_local(
+        &self,
+        acks: &AckTracker,
+        node: NodeId,
+        batches: &[usize],
+    ) -> Vec<(usize, WriteError)> {
         let write = async |parts: &[Part<'_>]| {
-            let own =
-                parts.iter().map(|(at, part)| round.batches[batches[*at]].with_batch(part.as_ref().clone()));
-            Ok::<_, Infallible>(self.local.write(own.collect(), Consistency::One).await)
+            let local_batches =
+                parts.iter().map(|(at, part)| acks.batches[batches[*at]].with_batch(part.as_ref().clone()));
+            Ok::<_, Infallible>(self.local.write(local_batches.collect(), Consistency::One).await)
         };
-        let Ok(results) =
-            send_in_parts(batches.iter().map(|at| &round.batches[*at].write.batch), write).await;
-        let mut refused = Vec::new();
+        let Ok(results) = send_in_parts(batches.iter().map(|at| &acks.batches[*at].write.batch), write).await;
+        let mut rejected = Vec::new();
         for (at, written) in batches.iter().zip(results) {
             match written {
-                Ok(_) => round.taken(*at, node),
-                Err(error) => refused.push((*at, error)),
+                Ok(_) => acks.record_ack(*at, node),
+                Err(error) => rejected.push((*at, error)),
             }
         }
-        refused
+        rejected
     }
 }
 
@@ -369,7 +377,7 @@ impl Response for Result<WriteOutcome, WriteError> {
 }
 
 /// The reason that another node rejected a batch.
-enum Refusal {
+enum Rejection {
     /// The shard's owners changed at this metadata index.
     Moved(u64),
     /// A single row exceeds one of the node's memory pools.
@@ -377,8 +385,8 @@ enum Refusal {
     Other(String),
 }
 
-impl Refusal {
-    fn moved(&self) -> Option<u64> {
+impl Rejection {
+    fn moved_at(&self) -> Option<u64> {
         match self {
             Self::Moved(epoch) => Some(*epoch),
             Self::TooLarge(_) | Self::Other(_) => None,
@@ -386,111 +394,116 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for WriteError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Moved(_) => Self::Unreached("the shard is moving to another node".to_owned()),
-            Refusal::TooLarge(reason) => Self::TooLarge(reason),
-            Refusal::Other(reason) => Self::Unreached(reason),
+impl From<Rejection> for WriteError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Moved(_) => Self::ConsistencyNotMet("the shard is moving to another node".to_owned()),
+            Rejection::TooLarge(reason) => Self::TooLarge(reason),
+            Rejection::Other(reason) => Self::ConsistencyNotMet(reason),
         }
     }
 }
 
 /// Sends batches to another node, each with its shard's epoch, and returns those that it rejected.
-async fn ask(
-    others: &Others,
-    round: &Round,
+async fn try_write_remote(
+    peers: &PeerContext,
+    acks: &AckTracker,
     node: NodeId,
-    asked: Vec<(usize, u64)>,
-) -> Vec<(usize, Refusal)> {
-    let batches: Vec<usize> = asked.iter().map(|(at, _)| *at).collect();
-    let all = |reason: String| -> Vec<(usize, Refusal)> {
-        batches.iter().map(|at| (*at, Refusal::Other(reason.clone()))).collect()
+    with_epochs: Vec<(usize, u64)>,
+) -> Vec<(usize, Rejection)> {
+    let batches: Vec<usize> = with_epochs.iter().map(|(at, _)| *at).collect();
+    let reject_all = |reason: String| -> Vec<(usize, Rejection)> {
+        batches.iter().map(|at| (*at, Rejection::Other(reason.clone()))).collect()
     };
-    let state = others.nodes.state(node);
-    if state == NodeState::Silent {
-        return all(format!("node {node} is unreachable"));
+    let state = peers.nodes.state(node);
+    if state == NodeState::Unreachable {
+        return reject_all(format!("node {node} is unreachable"));
     }
-    let bytes: usize = batches.iter().map(|at| round.batches[*at].bytes()).sum();
+    let bytes: usize = batches.iter().map(|at| acks.batches[*at].bytes()).sum();
     // Cap the reservation, so that a write larger than the limit can still be sent alone.
-    let Ok(_waiting) = others.waiting_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
-        return all(format!("too many writes are in flight to node {node}"));
+    let Ok(_credit) = peers.credit_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
+        return reject_all(format!("too many writes are in flight to node {node}"));
     };
-    let mut call = pin!(send(others, round, node, &asked));
-    let mut answer = match (round.consistency, state) {
+    let mut call = pin!(send(peers, acks, node, &with_epochs));
+    let mut response = match (acks.consistency, state) {
         (Consistency::Any, NodeState::Up { reply_ns }) => {
-            let usual = Duration::from_nanos(reply_ns.saturating_mul(PATIENCE_REPLIES));
-            others.runtime.timeout(PATIENCE_MIN.max(usual), &mut call).await
+            let usual = Duration::from_nanos(reply_ns.saturating_mul(HINT_DELAY_FACTOR));
+            peers.runtime.timeout(HINT_DELAY_MIN.max(usual), &mut call).await
         }
         (Consistency::Reachable, NodeState::Up { .. }) => {
-            others.runtime.timeout(REACHED_MAX, &mut call).await
+            peers.runtime.timeout(REACHABLE_HINT_DELAY, &mut call).await
         }
         (Consistency::Any | Consistency::Reachable, _) => {
-            others.runtime.timeout(PATIENCE_MIN, &mut call).await
+            peers.runtime.timeout(HINT_DELAY_MIN, &mut call).await
         }
         _ => Some((&mut call).await),
     };
-    if answer.is_none() {
-        let is_kept = keep(others, round, node, &batches).await.is_ok();
-        if is_kept {
-            batches.iter().for_each(|at| round.taken(*at, node));
+    if response.is_none() {
+        let is_hinted = store_hints(peers, acks, node, &batches).await.is_ok();
+        if is_hinted {
+            batches.iter().for_each(|at| acks.record_ack(*at, node));
         }
-        let late = call.await;
-        if is_kept {
+        let late_response = call.await;
+        if is_hinted {
             // The hint guarantees delivery, whatever the response was.
             return Vec::new();
         }
-        answer = Some(late);
+        response = Some(late_response);
     }
-    let taken = match answer {
-        Some(Ok(taken)) => taken,
-        Some(Err(reason)) => return all(reason),
+    let outcome = match response {
+        Some(Ok(outcome)) => outcome,
+        Some(Err(reason)) => return reject_all(reason),
         None => Vec::new(),
     };
-    let mut refused = Vec::new();
-    for (at, taken) in batches.iter().copied().zip(taken) {
-        match taken {
-            Taken::Stored => round.taken(at, node),
-            Taken::Gone => round.dropped(at),
-            Taken::Moved(epoch) => refused.push((at, Refusal::Moved(epoch))),
-            Taken::Refused(reason) => refused.push((at, Refusal::Other(reason))),
-            Taken::TooLarge(reason) => {
-                refused
-                    .push((at, Refusal::TooLarge(format!("a point is too large for node {node}: {reason}"))));
+    let mut rejected = Vec::new();
+    for (at, outcome) in batches.iter().copied().zip(outcome) {
+        match outcome {
+            ReplicaWriteResult::Stored => acks.record_ack(at, node),
+            ReplicaWriteResult::ShardDropped => acks.mark_dropped(at),
+            ReplicaWriteResult::OwnersChanged(epoch) => rejected.push((at, Rejection::Moved(epoch))),
+            ReplicaWriteResult::Rejected(reason) => rejected.push((at, Rejection::Other(reason))),
+            ReplicaWriteResult::TooLarge(reason) => {
+                rejected.push((
+                    at,
+                    Rejection::TooLarge(format!("a point is too large for node {node}: {reason}")),
+                ));
             }
         }
     }
-    refused
+    rejected
 }
 
 /// Sends another node batches with the epochs of their shards, in parts if necessary. No part is sent after
 /// the write timeout.
 async fn send(
-    others: &Others,
-    round: &Round,
+    peers: &PeerContext,
+    acks: &AckTracker,
     node: NodeId,
-    asked: &[(usize, u64)],
-) -> Result<Vec<Taken>, String> {
-    let end_ns = others.runtime.monotonic_ns() + others.write_timeout.as_nanos() as u64;
+    with_epochs: &[(usize, u64)],
+) -> Result<Vec<ReplicaWriteResult>, String> {
+    let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
     let call = async |parts: &[Part<'_>]| {
-        if others.runtime.monotonic_ns() > end_ns {
+        if peers.runtime.monotonic_ns() > deadline_ns {
             return Err(format!("node {node} did not store all parts of a large write in time"));
         }
         let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
         for (position, part) in parts {
-            let (at, epoch) = asked[*position];
-            let ShardWrite { shard, group, .. } = &round.batches[at].write;
-            put_batch(&mut body, *shard, *group, epoch, part.as_bytes());
+            let (at, epoch) = with_epochs[*position];
+            let ShardWrite { shard, group, .. } = &acks.batches[at].write;
+            encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
         }
-        taken_from_call(others.nodes.call(node, Call::Write, body, others.write_timeout).await, parts.len())
+        write_results_from_rpc(
+            peers.nodes.call(node, RpcMethod::Write, body, peers.write_timeout).await,
+            parts.len(),
+        )
     };
-    send_in_parts(asked.iter().map(|(at, _)| &round.batches[*at].write.batch), call).await
+    send_in_parts(with_epochs.iter().map(|(at, _)| &acks.batches[*at].write.batch), call).await
 }
 
 /// Stores batches as hints for a node. They are durable on success.
-async fn keep(
-    others: &Others,
-    round: &Round,
+async fn store_hints(
+    peers: &PeerContext,
+    acks: &AckTracker,
     node: NodeId,
     batches: &[usize],
 ) -> Result<(), tidemark_engine::Error> {
@@ -498,16 +511,16 @@ async fn keep(
         return Ok(());
     }
     let entry = |at: &usize| {
-        let ShardWrite { shard, group, batch } = &round.batches[*at].write;
+        let ShardWrite { shard, group, batch } = &acks.batches[*at].write;
         Entry::Write { shard: *shard, group: *group, batch: batch.as_bytes() }
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
-    others.hints.keep(node, &entries).await
+    peers.hints.enqueue(node, &entries).await
 }
 
-impl<L: Local> Backend for Replicas<L> {
-    fn catalogue(&self) -> Arc<Data> {
-        self.local.catalogue()
+impl<L: LocalReplica> Backend for Replicas<L> {
+    fn metadata(&self) -> Arc<ClusterMeta> {
+        self.local.metadata()
     }
 
     async fn create_shard_group(
@@ -516,7 +529,7 @@ impl<L: Local> Backend for Replicas<L> {
         policy: &str,
         timestamp: i64,
     ) -> Result<(), MetaError> {
-        self.local.make_group(database, policy, timestamp, self.silent()).await
+        self.local.create_group(database, policy, timestamp, self.unreachable_nodes()).await
     }
 
     fn version(&self) -> (u64, u64) {
@@ -525,21 +538,21 @@ impl<L: Local> Backend for Replicas<L> {
 
     async fn write(
         &self,
-        batches: Vec<Routed>,
+        batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
-        match self.others.get() {
+        match self.peers.get() {
             // Use this path even for shards that only this node owns, because other nodes may write to them
             // too.
-            Some(others) if self.local.catalogue().nodes.len() > 1 => {
-                self.replicate(others, batches, consistency).await
+            Some(peers) if self.local.metadata().nodes.len() > 1 => {
+                self.replicate(peers, batches, consistency).await
             }
             _ => self.local.write(batches, consistency).await,
         }
     }
 
-    async fn give_way(&self) {
-        self.local.give_way().await;
+    async fn yield_now(&self) {
+        self.local.yield_now().await;
     }
 }
 

@@ -5,97 +5,100 @@ use std::time::Duration;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 
-use super::{Local, Others, Replicas};
-use crate::cluster::replication::remote_write::{fields_from, put_fields};
-use crate::cluster::{Call, NodeState};
-use crate::write::field_types::Registrar;
-use crate::write::{Backend, Routed, WriteError};
+use super::{LocalReplica, PeerContext, Replicas};
+use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
+use crate::cluster::{NodeState, RpcMethod};
+use crate::write::field_types::TypeAuthority;
+use crate::write::{Backend, RoutedBatch, WriteError};
 
 /// The authority is replaced after it has been unreachable or failing for this long, or immediately if it has
 /// stopped.
-const REGISTRAR_SILENCE_MAX: Duration = Duration::from_secs(3);
+const AUTHORITY_FAILOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The timeout of one request to the authority.
-const DECISION_MAX: Duration = Duration::from_secs(2);
-const DECISION_PAUSE: Duration = Duration::from_millis(20);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A client for a shard group's type authority, which may be local or remote.
-pub struct Registrars<'a, L> {
+pub struct AuthorityClient<'a, L> {
     pub replicas: &'a Replicas<L>,
-    pub others: &'a Others,
+    pub peers: &'a PeerContext,
     /// When the write stops retrying.
-    pub end_ns: u64,
+    pub deadline_ns: u64,
 }
 
-impl<L: Local> Registrar for Registrars<'_, L> {
-    async fn decide(
+impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
+    async fn resolve_types(
         &self,
-        routed: &Routed,
-        asked: Vec<FieldDefinition>,
+        routed: &RoutedBatch,
+        requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let runtime = &self.others.runtime;
+        let runtime = &self.peers.runtime;
         // The authority being tried, and since when. It may be reachable but have a full or stalled disk.
-        let mut tried = (self.newest(routed), runtime.monotonic_ns());
+        let mut tried = (self.current_authority(routed), runtime.monotonic_ns());
         loop {
-            if routed.is_dropped_in(&self.replicas.catalogue()) {
+            if routed.is_dropped_in(&self.replicas.metadata()) {
                 return Err(WriteError::shard_dropped());
             }
-            let (registrar, now_ns) = (self.newest(routed), runtime.monotonic_ns());
-            if registrar != tried.0 {
-                tried = (registrar, now_ns);
+            let (authority, now_ns) = (self.current_authority(routed), runtime.monotonic_ns());
+            if authority != tried.0 {
+                tried = (authority, now_ns);
             }
-            let unable = (now_ns - tried.1 >= REGISTRAR_SILENCE_MAX.as_nanos() as u64).then_some(registrar);
-            match self.ask(routed, asked.clone(), unable).await {
-                Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.end_ns => {
-                    runtime.sleep(DECISION_PAUSE).await;
+            let failing =
+                (now_ns - tried.1 >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
+            match self.try_resolve(routed, requested.clone(), failing).await {
+                Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
+                    runtime.sleep(RETRY_DELAY).await;
                 }
-                decided => return decided,
+                result => return result,
             }
         }
     }
 }
 
-impl<L: Local> Registrars<'_, L> {
-    fn newest(&self, routed: &Routed) -> NodeId {
-        let data = self.replicas.catalogue();
-        data.live_group(routed.group.id).map_or(routed.group.registrar, |group| group.registrar)
+impl<L: LocalReplica> AuthorityClient<'_, L> {
+    fn current_authority(&self, routed: &RoutedBatch) -> NodeId {
+        let data = self.replicas.metadata();
+        data.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
     }
 
-    async fn ask(
+    async fn try_resolve(
         &self,
-        routed: &Routed,
-        asked: Vec<FieldDefinition>,
-        unable: Option<NodeId>,
+        routed: &RoutedBatch,
+        requested: Vec<FieldDefinition>,
+        failing: Option<NodeId>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let Self { replicas, others, .. } = self;
+        let Self { replicas, peers: others, .. } = self;
         let group = routed.group.id;
-        let mut registrar = self.newest(routed);
-        let this = others.nodes.this();
-        let is_gone =
-            |node| others.nodes.has_ended(node) || others.nodes.silence(node) >= REGISTRAR_SILENCE_MAX;
-        let mut passed_over = replicas.others_that(others, is_gone);
-        passed_over.extend(unable);
+        let mut authority = self.current_authority(routed);
+        let this = others.nodes.local_id();
+        let is_gone = |node| {
+            others.nodes.has_stopped(node) || others.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
+        };
+        let mut excluded = replicas.peers_matching(others, is_gone);
+        excluded.extend(failing);
         let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
-        if passed_over.contains(&registrar) && owners.any(|owner| !passed_over.contains(&owner.node)) {
+        if excluded.contains(&authority) && owners.any(|owner| !excluded.contains(&owner.node)) {
             // The node that needs the types initiates the failover.
-            replicas.local.move_registrar(group, passed_over).await?;
-            registrar = self.newest(routed);
+            replicas.local.move_type_authority(group, excluded).await?;
+            authority = self.current_authority(routed);
         }
-        if registrar == this {
-            let decided = replicas.local.register_fields(&*others.nodes, group, asked).await;
-            let why_not = |reason| {
+        if authority == this {
+            let resolved = replicas.local.register_fields(&*others.nodes, group, requested).await;
+            let local_error = |reason| {
                 WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
             };
-            return decided.map_err(why_not);
+            return resolved.map_err(local_error);
         }
-        let away = |reason: String| {
-            WriteError::Busy(format!("failed to register new field types on node {registrar}: {reason}"))
+        let remote_error = |reason: String| {
+            WriteError::Busy(format!("failed to register new field types on node {authority}: {reason}"))
         };
-        if others.nodes.state(registrar) == NodeState::Silent {
-            return Err(away("the node is unreachable".to_owned()));
+        if others.nodes.state(authority) == NodeState::Unreachable {
+            return Err(remote_error("the node is unreachable".to_owned()));
         }
-        let body = put_fields(group, asked);
-        let answer = others.nodes.call(registrar, Call::RegisterFields, body, DECISION_MAX).await;
-        fields_from(&answer.map_err(|error| away(error.to_string()))?).map_err(away)
+        let body = encode_fields_request(group, requested);
+        let response = others.nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
+        decode_fields_response(&response.map_err(|error| remote_error(error.to_string()))?)
+            .map_err(remote_error)
     }
 }

@@ -10,44 +10,46 @@ use std::collections::HashSet;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cluster::{NodeState, Nodes};
-use crate::write::{Consistency, Routed, WriteError};
+use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// Limit on the batch hashes per core. The set is cleared when it is full.
-const KNOWN_MAX: usize = 1 << 16;
+const HASHES_MAX: usize = 1 << 16;
 
 /// The hashes of batches whose consistency level could not be met on arrival.
 #[derive(Default)]
-pub struct Repeats(RefCell<HashSet<u64>>);
+pub struct RetryFilter(RefCell<HashSet<u64>>);
 
-impl Repeats {
+impl RetryFilter {
     /// Rejects a batch that was seen before and still cannot meet `level`. May clear the batch's version.
     pub fn check(
         &self,
-        routed: &mut Routed,
+        routed: &mut RoutedBatch,
         level: Consistency,
         nodes: &dyn Nodes,
     ) -> Result<(), WriteError> {
         let shard = routed.shard();
-        let away = || {
-            shard.serving().filter(|node| *node != nodes.this() && nodes.state(*node) == NodeState::Silent)
+        let unreachable = || {
+            shard
+                .serving()
+                .filter(|node| *node != nodes.local_id() && nodes.state(*node) == NodeState::Unreachable)
         };
-        let Some(first) = away().next() else { return Ok(()) };
+        let Some(first) = unreachable().next() else { return Ok(()) };
         let owners = shard.serving().count();
-        let there = owners.saturating_sub(away().count());
-        if level.counts_hints() || there >= level.required(owners) {
+        let reachable = owners.saturating_sub(unreachable().count());
+        if level.counts_hints() || reachable >= level.required(owners) {
             return Ok(());
         }
         routed.write.batch.set_version((0, 0));
         let hash = xxh3_64_with_seed(routed.write.batch.as_bytes(), routed.write.shard.0);
-        let mut known = self.0.borrow_mut();
-        if known.len() == KNOWN_MAX {
-            known.clear();
+        let mut seen = self.0.borrow_mut();
+        if seen.len() == HASHES_MAX {
+            seen.clear();
         }
-        if known.insert(hash) {
+        if seen.insert(hash) {
             return Ok(());
         }
-        Err(match there {
-            0 => WriteError::Unreached(format!("write failed: node {first} is unreachable")),
+        Err(match reachable {
+            0 => WriteError::ConsistencyNotMet(format!("write failed: node {first} is unreachable")),
             _ => WriteError::too_few_replicas(),
         })
     }

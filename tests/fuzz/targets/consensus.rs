@@ -6,35 +6,35 @@ use std::time::Duration;
 use raft::eraftpb::{Entry, Message, MessageType};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
-use tidemark_meta::raft::message::{bundle, message_bytes};
-use tidemark_meta::{Asked, Beginning, Command, MetaStore, NoLink};
+use tidemark_meta::raft::message::{bundle, encode_message};
+use tidemark_meta::{Command, MetaStore, NoTransport, RaftRpc, StartMode};
 use tidemark_runtime::sim::Simulation;
 
 async fn open(simulation: &Simulation) -> MetaStore {
-    let link = Rc::new(NoLink);
+    let link = Rc::new(NoTransport);
     let opened =
-        MetaStore::open(SimDisk::new(1), "journal", Beginning::Alone, link, &simulation.runtime()).await;
+        MetaStore::open(SimDisk::new(1), "journal", StartMode::Bootstrap, link, &simulation.runtime()).await;
     opened.expect("an empty disk").0
 }
 
 pub fn raft(bytes: &[u8]) {
     let simulation = Simulation::new(1);
-    let (runtime, own, bytes) = (simulation.runtime(), simulation.clone(), bytes.to_vec());
+    let (runtime, handle, bytes) = (simulation.runtime(), simulation.clone(), bytes.to_vec());
     simulation.block_on(async move {
-        let store = open(&own).await;
-        store.answer(NodeId(2), Asked::Propose, bytes.clone());
-        store.answer(NodeId(2), Asked::Messages, bytes);
+        let store = open(&handle).await;
+        store.handle_rpc(NodeId(2), RaftRpc::Propose, bytes.clone());
+        store.handle_rpc(NodeId(2), RaftRpc::Messages, bytes);
         runtime.sleep(Duration::from_millis(20)).await;
         // The proposal may fail, but it must return.
-        let _ = store.propose(Command::Found { cluster_id: 7 }).await;
+        let _ = store.propose(Command::Bootstrap { cluster_id: 7 }).await;
     });
 }
 
 /// Returns messages addressed to the store's member id, so that they reach the Raft library.
 pub fn raft_seeds() -> Vec<Vec<u8>> {
     let simulation = Simulation::new(1);
-    let own = simulation.clone();
-    let member = simulation.block_on(async move { open(&own).await.member() });
+    let handle = simulation.clone();
+    let member = simulation.block_on(async move { open(&handle).await.member() });
     let kinds = [
         MessageType::MsgAppend,
         MessageType::MsgHeartbeat,
@@ -50,12 +50,12 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
         (message.to, message.from, message.term) = (member, 3, 2);
         (message.index, message.log_term, message.commit) = (1, 1, 1);
         message.set_entries(entries.into());
-        message_bytes(&message).expect("not a local message type")
+        encode_message(&message).expect("not a local message type")
     };
     // The only voter would panic if it became leader before persisting its log.
     let entry = Entry { term: 2, index: 2, ..Entry::default() };
-    let hasty =
+    let early_election =
         vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];
     let single = kinds.into_iter().map(|kind| bundle(&vec![message(kind, Vec::new())]));
-    single.chain([bundle(&hasty)]).collect()
+    single.chain([bundle(&early_election)]).collect()
 }

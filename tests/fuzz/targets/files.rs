@@ -9,8 +9,8 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{
     Batch, Column, FieldType, ShardGroupId, ShardId, StringColumn, TimeRange, Value,
 };
-use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter, Wanted};
-use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, folder};
+use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
+use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, dir};
 
 use super::wire::small_batch;
 
@@ -24,9 +24,9 @@ pub fn meta(bytes: &[u8]) {
 
 pub fn meta_seeds() -> Vec<Vec<u8>> {
     use tidemark_meta::apply::apply;
-    use tidemark_meta::{Command, Data, codec};
+    use tidemark_meta::{ClusterMeta, Command, codec};
     let command = Command::CreateDatabase { name: "db".to_owned(), spec: None, autocreate: true };
-    let mut data = Data::default();
+    let mut data = ClusterMeta::default();
     let _ = apply(&mut data, &command);
     vec![codec::encode_command(&command), codec::encode_data(&data)]
 }
@@ -36,7 +36,7 @@ const SEGMENT: &str = "0000000000000001-0000000000000001.seg";
 /// Replays the input as a WAL segment.
 pub fn wal(bytes: &[u8]) {
     let disk = SimDisk::new(1);
-    disk.put_file(&format!("{}/{SEGMENT}", folder(0)), bytes.to_vec());
+    disk.put_file(&format!("{}/{SEGMENT}", dir(0)), bytes.to_vec());
     block_on(async {
         let Ok(mut replay) = WalReplay::open(disk.clone(), 0, WalOptions::default()).await else { return };
         while let Ok(Some(group)) = replay.next().await {
@@ -87,7 +87,7 @@ pub fn tsm(bytes: &[u8]) {
         let mut cursor = reader.cursor(b"");
         while let Ok(Some(series)) = cursor.next().await {
             for block in &series.blocks {
-                let _ = reader.read_block(block, Wanted::All).await;
+                let _ = reader.read_block(block, ColumnSelection::All).await;
             }
         }
     });
@@ -154,7 +154,7 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         files: vec![file(3), file(8)],
         tombstones: vec![(predicate, vec![3, 8])],
         replayed: vec![(0, 17), (4, 1)],
-        settled: (5, 1),
+        watermark: (5, 1),
     };
     vec![manifest.to_bytes()]
 }
@@ -183,13 +183,13 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
     let mut strings = StringColumn::default();
     (0..200).for_each(|row| strings.push(format!("value {}", row % 9).as_bytes()));
     let floats: Vec<f64> = (0..200).map(|row| f64::from(row) / 10.0).collect();
-    let odd: Vec<f64> = (1..201).map(|row| 1.0 / f64::from(row)).collect();
+    let reciprocals: Vec<f64> = (1..201).map(|row| 1.0 / f64::from(row)).collect();
     let integers: Vec<i64> = (0..200).map(|row| row * row % 101 - 50).collect();
     let rising: Vec<i64> = (0..200).map(|row| row * 1000 + row % 7).collect();
     let bits: Vec<bool> = (0..200).map(|row| row % 3 == 0).collect();
     for values in [
         Values::Float(&floats),
-        Values::Float(&odd),
+        Values::Float(&reciprocals),
         Values::Integer(&integers),
         Values::Integer(&rising),
         Values::Boolean(&bits),

@@ -24,7 +24,7 @@ pub const TARGETS: [Target; 14] = [
     Target { name: "tsm", run: files::tsm, seeds: files::tsm_seeds },
     Target { name: "manifest", run: files::manifest, seeds: files::manifest_seeds },
     Target { name: "codec", run: files::codec, seeds: files::codec_seeds },
-    Target { name: "greeting", run: nodes::greeting, seeds: nodes::greeting_seeds },
+    Target { name: "greeting", run: nodes::handshake, seeds: nodes::handshake_seeds },
     Target { name: "frames", run: nodes::frames, seeds: nodes::frames_seeds },
     Target { name: "calls", run: nodes::calls, seeds: nodes::calls_seeds },
     Target { name: "raft", run: consensus::raft, seeds: consensus::raft_seeds },

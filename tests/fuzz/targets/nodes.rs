@@ -5,42 +5,42 @@ use std::rc::Rc;
 
 use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
-use tidemark_net::mux::client::{Asking, Question};
+use tidemark_net::mux::client::{ClientState, OutgoingRequest};
 use tidemark_net::mux::connection::Wire;
 use tidemark_net::mux::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
-use tidemark_net::mux::handshake::{Handshake, Identity, Lane, Room, Secret};
-use tidemark_net::mux::server::Serving;
+use tidemark_net::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
+use tidemark_net::mux::server::ServerState;
 use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::Server;
 use tidemark_net::socket::sim::{Faults, pair};
 
-const ROOM: Room = Room { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
+const WINDOW: RequestLimits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
 const POOL_BYTES: u64 = 1 << 20;
 
 /// Offset of the handshake field that holds the length of the extension bytes for future versions.
-const GREETING_LATER_AT: usize = 80;
+const EXTENSION_LENGTH_OFFSET: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {
-    let identity = || Identity { cluster: 1, node: 2, wall_ns: 0, room: ROOM, nonce: [7; 16] };
+    let identity = || Identity { cluster: 1, node: 2, wall_ns: 0, limits: WINDOW, nonce: [7; 16] };
     let secret = Some(Secret::new(b"secret"));
     [Handshake::dial(identity(), secret.clone(), Lane::Bulk, 2), Handshake::accept(identity(), secret)]
 }
 
-pub fn greeting(bytes: &[u8]) {
+pub fn handshake(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    if let Some(later) = bytes.get(GREETING_LATER_AT..GREETING_LATER_AT + 4) {
-        let end = GREETING_LATER_AT + 4 + usize::from(later[0]);
+    if let Some(length) = bytes.get(EXTENSION_LENGTH_OFFSET..EXTENSION_LENGTH_OFFSET + 4) {
+        let end = EXTENSION_LENGTH_OFFSET + 4 + usize::from(length[0]);
         if bytes.len() >= end + 4 {
-            let sum = crc32c::crc32c(&bytes[..end]);
-            bytes[end..end + 4].copy_from_slice(&sum.to_le_bytes());
+            let checksum = crc32c::crc32c(&bytes[..end]);
+            bytes[end..end + 4].copy_from_slice(&checksum.to_le_bytes());
         }
     }
     for mut handshake in handshakes() {
         let mut rest = &bytes[..];
-        while let Some((heard, after)) = rest.split_at_checked(handshake.needs())
-            && handshake.needs() > 0
+        while let Some((received, after)) = rest.split_at_checked(handshake.bytes_needed())
+            && handshake.bytes_needed() > 0
         {
-            if handshake.hear(heard).is_err() {
+            if handshake.receive(received).is_err() {
                 break;
             }
             assert!(handshake.output().len() < 200, "the handshake response is short");
@@ -49,22 +49,22 @@ pub fn greeting(bytes: &[u8]) {
     }
 }
 
-pub fn greeting_seeds() -> Vec<Vec<u8>> {
-    let [mut dialler, mut acceptor] = handshakes();
-    let greeting = dialler.output();
-    let mut rest = &greeting[..];
-    while acceptor.needs() <= rest.len() && !rest.is_empty() {
-        let (heard, after) = rest.split_at(acceptor.needs());
-        acceptor.hear(heard).expect("a valid handshake");
+pub fn handshake_seeds() -> Vec<Vec<u8>> {
+    let [mut client, mut server] = handshakes();
+    let hello = client.output();
+    let mut rest = &hello[..];
+    while server.bytes_needed() <= rest.len() && !rest.is_empty() {
+        let (received, after) = rest.split_at(server.bytes_needed());
+        server.receive(received).expect("a valid handshake");
         rest = after;
     }
-    vec![greeting, acceptor.output()]
+    vec![hello, server.output()]
 }
 
 /// Corrects the lengths and checksums of the frames in `bytes`.
-fn seal(bytes: &[u8]) -> Vec<u8> {
-    let mut sealed = bytes.to_vec();
-    let mut rest = &mut sealed[..];
+fn fix_frames(bytes: &[u8]) -> Vec<u8> {
+    let mut fixed = bytes.to_vec();
+    let mut rest = &mut fixed[..];
     while rest.len() >= HEADER_BYTES {
         let (header, after) = rest.split_at_mut(HEADER_BYTES);
         let length = usize::from(header[0]) | usize::from(header[1]) << 8;
@@ -72,109 +72,109 @@ fn seal(bytes: &[u8]) -> Vec<u8> {
         header[..4].copy_from_slice(&(length as u32).to_le_bytes());
         let (payload, next) = after.split_at_mut(length);
         header[16..20].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
-        let sum = crc32c::crc32c(&header[..20]);
-        header[20..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32c::crc32c(&header[..20]);
+        header[20..].copy_from_slice(&checksum.to_le_bytes());
         rest = next;
     }
-    sealed
+    fixed
 }
 
-fn question(is_urgent: bool) -> Question {
-    Question { call: 0x0101, is_urgent, body: vec![1; 100], ends_ms: Some(1_000), room: 10_000 }
+fn sample_request(is_urgent: bool) -> OutgoingRequest {
+    OutgoingRequest { call: 0x0101, is_urgent, body: vec![1; 100], deadline_ms: Some(1_000), window: 10_000 }
 }
 
 /// Returns a client with urgent and normal calls in flight, the first of them canceled.
-fn asking() -> Asking {
-    let mut asking = Asking::new(ROOM, 0);
-    let streams = [true, false, true, false].map(|is_urgent| asking.ask(question(is_urgent)));
-    asking.fill(0);
-    streams.iter().flatten().take(1).for_each(|stream| asking.give_up(*stream));
-    asking
+fn client_with_calls() -> ClientState {
+    let mut client = ClientState::new(WINDOW, 0);
+    let streams = [true, false, true, false].map(|is_urgent| client.start_call(sample_request(is_urgent)));
+    client.write_frames(0);
+    streams.iter().flatten().take(1).for_each(|stream| client.cancel(*stream));
+    client
 }
 
 /// Feeds `wire` as many bytes as it accepts and returns the rest.
-fn give<'a>(wire: &mut Wire, bytes: &'a [u8]) -> &'a [u8] {
-    let space = wire.space();
+fn feed<'a>(wire: &mut Wire, bytes: &'a [u8]) -> &'a [u8] {
+    let space = wire.read_buffer();
     assert!(!space.is_empty() && space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX));
-    let (now, later) = bytes.split_at(bytes.len().min(space.len()));
-    space[..now.len()].copy_from_slice(now);
-    wire.filled(now.len(), 1);
-    later
+    let (accepted, rest) = bytes.split_at(bytes.len().min(space.len()));
+    space[..accepted.len()].copy_from_slice(accepted);
+    wire.mark_received(accepted.len(), 1);
+    rest
 }
 
 pub fn frames(bytes: &[u8]) {
-    let bytes = seal(bytes);
-    let (mut asking, mut rest) = (asking(), &bytes[..]);
+    let bytes = fix_frames(bytes);
+    let (mut client, mut rest) = (client_with_calls(), &bytes[..]);
     while !rest.is_empty() {
-        rest = give(&mut asking.wire, rest);
-        while let Ok(Some(_)) = asking.hear() {
-            asking.payload();
+        rest = feed(&mut client.wire, rest);
+        while let Ok(Some(_)) = client.next_event() {
+            client.payload();
         }
-        if asking.hear().is_err() {
+        if client.next_event().is_err() {
             break;
         }
-        asking.fill(1);
+        client.write_frames(1);
     }
-    let (mut serving, mut rest) = (Serving::new(ROOM, 0), &bytes[..]);
+    let (mut server, mut rest) = (ServerState::new(WINDOW, 0), &bytes[..]);
     while !rest.is_empty() {
-        rest = give(&mut serving.wire, rest);
-        while let Ok(Some(_)) = serving.hear() {
-            serving.payload();
+        rest = feed(&mut server.wire, rest);
+        while let Ok(Some(_)) = server.next_event() {
+            server.payload();
         }
-        if serving.hear().is_err() {
+        if server.next_event().is_err() {
             break;
         }
-        serving.overdue(5_000);
-        serving.fill(1);
+        server.cancel_expired(5_000);
+        server.write_frames(1);
     }
 }
 
 pub fn frames_seeds() -> Vec<Vec<u8>> {
-    let mut asking = asking();
-    asking.fill(0);
-    let requests = asking.wire.unsent().to_vec();
-    let mut serving = Serving::new(ROOM, 0);
-    give(&mut serving.wire, &requests);
-    while let Ok(Some(_)) = serving.hear() {}
+    let mut client = client_with_calls();
+    client.write_frames(0);
+    let requests = client.wire.unsent().to_vec();
+    let mut server = ServerState::new(WINDOW, 0);
+    feed(&mut server.wire, &requests);
+    while let Ok(Some(_)) = server.next_event() {}
     for stream in 1..4 {
-        serving.send(stream, vec![3; 50]);
-        serving.end(stream, None);
+        server.send(stream, vec![3; 50]);
+        server.end(stream, None);
     }
-    serving.fill(0);
-    vec![requests, serving.wire.unsent().to_vec()]
+    server.write_frames(0);
+    vec![requests, server.wire.unsent().to_vec()]
 }
 
 /// Sends the frames to an RPC server and disconnects. Every call must end and release its memory.
 pub fn calls(bytes: &[u8]) {
-    let (bytes, pool, now) = (seal(bytes), Pool::new(POOL_BYTES), Rc::new(Cell::new(0)));
+    let (bytes, pool, now) = (fix_frames(bytes), Pool::new(POOL_BYTES), Rc::new(Cell::new(0)));
     block_on(async {
-        let (mut client, server) = pair(1, Faults { piece_bytes_max: 512, ..Faults::default() });
+        let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
         let clock = Rc::new(move || now.replace(now.get() + 1));
-        let (requests, asked) = flume::unbounded();
-        let (_server, moving) = Server::new(Box::new(server), ROOM, pool.clone(), clock, move |request| {
+        let (requests, incoming) = flume::unbounded();
+        let (_server, driver) = Server::new(Box::new(server), WINDOW, pool.clone(), clock, move |request| {
             let _ = requests.send(request);
         });
-        let answering = async {
-            while let Ok(request) = asked.recv_async().await {
-                if request.answer.pieces().send(request.body).await {
-                    request.answer.end();
+        let echo = async {
+            while let Ok(request) = incoming.recv_async().await {
+                if request.responder.sender().send(request.body).await {
+                    request.responder.end();
                 }
             }
         };
-        let talk = async {
+        let run_client = async {
             let _ = client.write_all(&bytes).await;
             let _ = client.close().await;
-            let mut piece = [0; 1024];
-            while client.read(&mut piece).await.is_ok_and(|count| count > 0) {}
+            let mut buffer = [0; 1024];
+            while client.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
         };
         let serving = or(
             async {
-                let _ = moving.await;
+                let _ = driver.await;
             },
-            answering,
+            echo,
         );
         or(serving, async {
-            talk.await;
+            run_client.await;
             std::future::pending().await
         })
         .await;

@@ -1,11 +1,11 @@
 //! Fuzzes the text formats that clients send.
 
-fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
+fn to_seeds(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
 pub fn line_protocol_seeds() -> Vec<Vec<u8>> {
-    texts(&[
+    to_seeds(&[
         "cpu,host=a,region=us-east value=1.5,count=3i,ok=true,text=\"a b\" 1451606400000000000\ncpu value=2u\n",
         "m\\,x,t\\ k=v\\=w f\\,d=\"q\\\"uote\\\\\" -5\r\n# comment\n\n  disk f=1e9,g=-.5,h=T 10\n",
     ])
@@ -16,7 +16,7 @@ pub fn influxql(bytes: &[u8]) {
 }
 
 pub fn influxql_seeds() -> Vec<Vec<u8>> {
-    texts(&[
+    to_seeds(&[
         "SELECT mean(\"f\"), top(x, host, 3) AS t FROM db.rp./cpu.*/, (SELECT * FROM m) WHERE time > now() - 1h AND \
          (host =~ /a|b/ OR v::float >= -1.5e3) GROUP BY time(10m, 1m), * fill(linear) ORDER BY time DESC LIMIT 3 \
          OFFSET 1 SLIMIT 2 tz('Europe/Berlin')",

@@ -4,10 +4,10 @@ use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response};
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{Coded, bytes_of, whole};
+use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::model::{Batch, Column, FieldType, ShardGroupId, ShardId, TimeRange, Value};
 use tidemark_engine::scan::request::*;
-use tidemark_net::http1::{Answer, Connections, Encoding, RequestBody};
+use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::sim::{Faults, pair};
 
@@ -19,34 +19,34 @@ const POOL_BYTES: u64 = 1 << 20;
 pub fn http1(bytes: &[u8]) {
     let pool = Pool::new(POOL_BYTES);
     block_on(async {
-        let (mut client, server) = pair(1, Faults { piece_bytes_max: 512, ..Faults::default() });
+        let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
         let connections = Connections::new(pool.clone(), || 0);
         let serve = connections.serve(server, |_, request| read_body(pool.clone(), request));
-        let talk = async {
+        let run_client = async {
             let reading = async {
                 let _ = client.write_all(bytes).await;
                 let _ = client.close().await;
-                let mut piece = [0; 1024];
-                while client.read(&mut piece).await.is_ok_and(|count| count > 0) {}
+                let mut buffer = [0; 1024];
+                while client.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
             };
             reading.await;
             Ok(())
         };
-        let _ = or(serve, talk).await;
+        let _ = or(serve, run_client).await;
     });
     assert_eq!(pool.used(), 0, "BUG: body memory was not returned to the pool");
 }
 
-async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<Answer> {
+async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let collected = async {
-        let first = RequestBody::first_reservation(&head.headers, BODY_BYTES_MAX)?;
+        let first = RequestBody::initial_reservation(&head.headers, BODY_BYTES_MAX)?;
         let reservation = pool.reserve(first).await?;
-        body.collect(Encoding::of(&head.headers), BODY_BYTES_MAX, reservation).await
+        body.collect(Encoding::from_headers(&head.headers), BODY_BYTES_MAX, reservation).await
     };
     match collected.await {
-        Ok(body) => Response::new(Answer::whole(format!("{}", body.len()))),
-        Err(error) => Response::new(Answer::whole(error.to_string())),
+        Ok(body) => Response::new(ResponseBody::full(format!("{}", body.len()))),
+        Err(error) => Response::new(ResponseBody::full(error.to_string())),
     }
 }
 
@@ -66,7 +66,7 @@ pub fn http1_seeds() -> Vec<Vec<u8>> {
 
 pub fn batch(bytes: &[u8]) {
     let Ok(batch) = Batch::from_bytes(bytes.to_vec()) else { return };
-    let series = batch.series().whole();
+    let series = batch.series().decode_all();
     for row in batch.rows() {
         series.get(row.series);
         let mut values = row.values;
@@ -98,20 +98,20 @@ pub fn small_batch() -> Batch {
 pub fn scan(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 5 {
-        0 => read::<ScanRequest>(bytes),
-        1 => read::<ScanChunk>(bytes),
-        2 => read::<CatalogRequest>(bytes),
-        3 => read::<CatalogReply>(bytes),
-        _ => read::<Error>(bytes),
+        0 => check_round_trip::<ScanRequest>(bytes),
+        1 => check_round_trip::<ScanChunk>(bytes),
+        2 => check_round_trip::<SchemaQuery>(bytes),
+        3 => check_round_trip::<SchemaQueryReply>(bytes),
+        _ => check_round_trip::<Error>(bytes),
     }
 }
 
 /// Checks that any value that decodes also has a stable encoding that round-trips.
-fn read<T: Coded>(bytes: &[u8]) {
-    let Ok(value) = whole::<T>(bytes) else { return };
-    let written = bytes_of(&value);
-    let again = whole::<T>(&written).expect("BUG: failed to decode an encoded value");
-    assert_eq!(bytes_of(&again), written, "BUG: the value changed in a round trip");
+fn check_round_trip<T: BinaryCodec>(bytes: &[u8]) {
+    let Ok(value) = decode_exact::<T>(bytes) else { return };
+    let encoded = encode(&value);
+    let decoded = decode_exact::<T>(&encoded).expect("BUG: failed to decode an encoded value");
+    assert_eq!(encode(&decoded), encoded, "BUG: the value changed in a round trip");
 }
 
 pub fn scan_seeds() -> Vec<Vec<u8>> {
@@ -137,27 +137,26 @@ pub fn scan_seeds() -> Vec<Vec<u8>> {
         budget_bytes: 1 << 20,
         series_max: 0,
     };
-    let mut texts = Column::empty(FieldType::String);
-    [Some(b"ab".to_vec()), None].into_iter().for_each(|text| texts.push(text.map(Value::String).as_ref()));
+    let mut strings = Column::empty(FieldType::String);
+    [Some(b"ab".to_vec()), None].into_iter().for_each(|text| strings.push(text.map(Value::String).as_ref()));
     let chunk = ScanChunk::Rows {
         group: ScanGroup { values: vec![b"a".to_vec()] },
         times: vec![1, 2],
-        columns: vec![texts],
+        columns: vec![strings],
         series: vec![0, 1],
         series_keys: vec![b"cpu,host=a".to_vec(), b"cpu,host=b".to_vec()],
     };
-    let catalog = CatalogRequest {
+    let catalog = SchemaQuery {
         shards,
         measurements: Some(vec![b"cpu".to_vec()]),
         time: TimeRange::ALL,
         series: None,
-        what: CatalogKind::TagValues { keys: vec![b"host".to_vec()] },
+        kind: SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
         limit: 0,
         budget_bytes: 1 << 20,
     };
-    let reply = CatalogReply::Series(vec![b"cpu,host=a".to_vec()]);
+    let reply = SchemaQueryReply::Series(vec![b"cpu,host=a".to_vec()]);
     let error = Error::Full { what: "query pool".into() };
-    let bodies =
-        [bytes_of(&request), bytes_of(&chunk), bytes_of(&catalog), bytes_of(&reply), bytes_of(&error)];
+    let bodies = [encode(&request), encode(&chunk), encode(&catalog), encode(&reply), encode(&error)];
     bodies.into_iter().zip(0u8..).map(|(body, kind)| [vec![kind], body].concat()).collect()
 }

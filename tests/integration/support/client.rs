@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use super::TRUE_WITHIN;
+use super::WAIT_TIMEOUT;
 
 #[derive(Debug, Clone)]
 pub struct Reply {
@@ -99,13 +99,13 @@ impl Client {
 
     /// Repeats a query until the response contains `text`, and returns that response.
     pub fn query_until(&self, database: &str, statement: &str, text: &str) -> String {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let answer = self.query(database, statement);
-            if answer.contains(text) {
-                return answer;
+            let response = self.query(database, statement);
+            if response.contains(text) {
+                return response;
             }
-            assert!(begun.elapsed() < TRUE_WITHIN, "{statement}: expected {text} in {answer}");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{statement}: expected {text} in {response}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::{Client, wait_until};
-use crate::oracle::{Book, Change, Content, Random, Shape, Stored};
+use crate::oracle::{BatchState, Change, Oracle, Random, StoredPoints, Workload};
 
 const WRITERS: u64 = 3;
 
 /// A hundred batches span a few weeks, and therefore several shard groups.
-const SHAPE: Shape = Shape { series: 40, lines: 200, line_ns: 120_000_000_000, start_ns: 0 };
+const SHAPE: Workload = Workload { series: 40, lines: 200, line_ns: 120_000_000_000, start_ns: 0 };
 
 /// A workload and its record of expected data. Valid until the database `db` is dropped.
 pub struct Load {
     seed: u64,
     rounds: u64,
-    book: Mutex<Book>,
+    oracle: Mutex<Oracle>,
     acknowledgments: AtomicU64,
     /// Extra URL parameters for writes.
     parameters: &'static str,
@@ -25,12 +25,19 @@ pub struct Load {
 
 impl Load {
     pub fn new(seed: u64) -> Self {
-        let book = Mutex::new(Book::new(SHAPE));
-        Self { seed, rounds: 0, book, acknowledgments: AtomicU64::new(0), parameters: "", with_deletes: true }
+        let book = Mutex::new(Oracle::new(SHAPE));
+        Self {
+            seed,
+            rounds: 0,
+            oracle: book,
+            acknowledgments: AtomicU64::new(0),
+            parameters: "",
+            with_deletes: true,
+        }
     }
 
     /// Writes at quorum and disables deletes, which are rejected while a node is unreachable.
-    pub fn of_a_cluster(self) -> Self {
+    pub fn for_cluster(self) -> Self {
         Self { parameters: "&consistency=quorum", with_deletes: false, ..self }
     }
 
@@ -47,31 +54,32 @@ impl Load {
             for writer in 0..WRITERS {
                 let random = Random::new(self.seed ^ self.rounds << 8 ^ writer);
                 let (load, stop) = (&*self, &stop);
-                scope.spawn(move || load.change_until(nodes, writer, random, stop));
+                scope.spawn(move || load.write_until(nodes, writer, random, stop));
             }
             let stopped = &stop;
-            scope.spawn(move || ask_until(nodes, stopped));
+            scope.spawn(move || query_until_stopped(nodes, stopped));
             // Stops the threads even if `interrupt` panics, because the scope waits for them.
-            let _end = End(&stop);
+            let _stop_guard = StopOnDrop(&stop);
             interrupt(self);
         });
     }
 
     /// Waits until the running load has had `count` more changes acknowledged.
     pub fn wait_for_acknowledgments(&self, count: u64) {
-        let wanted = self.acknowledgments.load(Ordering::Relaxed) + count;
+        let target = self.acknowledgments.load(Ordering::Relaxed) + count;
         wait_until("more changes are acknowledged", || {
-            self.acknowledgments.load(Ordering::Relaxed) >= wanted
+            self.acknowledgments.load(Ordering::Relaxed) >= target
         });
     }
 
-    fn change_until(&self, nodes: &[Client], writer: u64, mut random: Random, stop: &AtomicBool) {
+    fn write_until(&self, nodes: &[Client], writer: u64, mut random: Random, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let with_deletes = self.with_deletes;
-            let change = self.book.lock().expect("no writer panics").begin(writer, with_deletes, &mut random);
+            let change =
+                self.oracle.lock().expect("no writer panics").begin(writer, with_deletes, &mut random);
             match self.send(&nodes[random.below(nodes.len() as u64) as usize], change) {
                 Some(true) => {
-                    self.book.lock().expect("no writer panics").acknowledge(change);
+                    self.oracle.lock().expect("no writer panics").acknowledge(change);
                     self.acknowledgments.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(false) => {}
@@ -86,7 +94,7 @@ impl Load {
     fn send(&self, client: &Client, change: Change) -> Option<bool> {
         let Change { writer, number, content } = change;
         let reply = match content {
-            Content::Version(version) => {
+            BatchState::Version(version) => {
                 let lines = SHAPE.lines(writer, number, version);
                 client.try_request(
                     "POST",
@@ -95,7 +103,7 @@ impl Load {
                     lines.as_bytes(),
                 )?
             }
-            Content::Absent => client.try_query("db", &SHAPE.delete(writer, number))?,
+            BatchState::Absent => client.try_query("db", &SHAPE.delete(writer, number))?,
         };
         match (reply.status, reply.body.contains("\"error\"")) {
             (204, _) | (200, false) => Some(true),
@@ -106,41 +114,41 @@ impl Load {
     }
 
     /// Reads all points and verifies them against the oracle. `context` prefixes the failure message.
-    pub fn check(&self, client: &Client, when: &str) {
-        let judged = self.book.lock().expect("no writer panics").judge(read_all(client));
-        judged.unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
+    pub fn check(&self, client: &Client, context: &str) {
+        let result = self.oracle.lock().expect("no writer panics").verify(read_all(client));
+        result.unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
     /// Records that a backup or copy of the server is starting.
     pub fn begin_copy(&self) {
-        self.book.lock().expect("no writer panics").begin_copy();
+        self.oracle.lock().expect("no writer panics").begin_backup();
     }
 
     /// Like [`check`](Self::check), but verifies a server restored from the most recent copy.
-    pub fn check_copy(&self, client: &Client, when: &str) {
-        let copy = self.book.lock().expect("no writer panics").copy();
-        copy.judge(read_all(client)).unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
+    pub fn check_copy(&self, client: &Client, context: &str) {
+        let copy = self.oracle.lock().expect("no writer panics").for_backup();
+        copy.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
     /// Returns the number of batches whose content is known for certain.
     pub fn acknowledged(&self) -> usize {
-        self.book.lock().expect("no writer panics").certain()
+        self.oracle.lock().expect("no writer panics").certain_batches()
     }
 }
 
 /// Sets the stop flag when dropped.
-struct End<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn ask_until(nodes: &[Client], stop: &AtomicBool) {
-    let asked =
+fn query_until_stopped(nodes: &[Client], stop: &AtomicBool) {
+    let statements =
         ["SELECT mean(v), count(s) FROM m GROUP BY sid", "SHOW SERIES LIMIT 10", "SELECT last(f) FROM m"];
-    for (statement, client) in asked.iter().cycle().zip(nodes.iter().cycle()) {
+    for (statement, client) in statements.iter().cycle().zip(nodes.iter().cycle()) {
         let is_gone = client.try_query("db", statement).is_none() && nodes.len() == 1;
         if stop.load(Ordering::Relaxed) || is_gone {
             return;
@@ -149,14 +157,14 @@ fn ask_until(nodes: &[Client], stop: &AtomicBool) {
 }
 
 /// Returns all points of the workload.
-pub fn read_all(client: &Client) -> Stored {
+pub fn read_all(client: &Client) -> StoredPoints {
     let text = client.query("db", "SELECT v, f, s FROM m GROUP BY sid");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     assert!(json["results"][0]["error"].is_null(), "{text}");
-    let mut stored = Stored::new();
-    for one in json["results"][0]["series"].as_array().unwrap_or(&Vec::new()) {
-        let series: u64 = one["tags"]["sid"].as_str().expect("a tag").parse().expect("a number");
-        for row in one["values"].as_array().expect("rows") {
+    let mut stored = StoredPoints::new();
+    for entry in json["results"][0]["series"].as_array().unwrap_or(&Vec::new()) {
+        let series: u64 = entry["tags"]["sid"].as_str().expect("a tag").parse().expect("a number");
+        for row in entry["values"].as_array().expect("rows") {
             let fields = (row[1].as_i64(), row[2].as_f64(), row[3].as_str());
             let (Some(v), Some(f), Some(s)) = fields else { panic!("a row without a field: {row}") };
             stored.insert((series, row[0].as_u64().expect("a time")), (v, f, s.to_owned()));

@@ -19,19 +19,19 @@ pub use volume::Volume;
 
 /// Default timeout for waiting on a condition. Conditions normally hold within 250 ms; the rest is a margin
 /// for busy machines.
-pub(crate) const TRUE_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds and returns the elapsed time. Panics after the default timeout.
-pub fn wait_until(what: &str, is_so: impl FnMut() -> bool) -> Duration {
-    wait_within(TRUE_WITHIN, what, is_so)
+pub fn wait_until(description: &str, condition: impl FnMut() -> bool) -> Duration {
+    wait_within(WAIT_TIMEOUT, description, condition)
 }
 
 /// Waits until `condition` holds and returns the elapsed time. Panics after `timeout`.
-pub fn wait_within(time: Duration, what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < time, "timed out after {time:?} waiting until {what}");
+pub fn wait_within(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) -> Duration {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
-    begun.elapsed()
+    started.elapsed()
 }

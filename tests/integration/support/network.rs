@@ -17,9 +17,9 @@ pub struct Network {
 }
 
 fn run(program: &str, arguments: &str) {
-    let done =
+    let output =
         Command::new(program).args(arguments.split_whitespace()).output().expect("the tool is installed");
-    assert!(done.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&done.stderr));
+    assert!(output.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 impl Network {
@@ -46,7 +46,7 @@ impl Network {
     }
 
     /// Returns a function that makes a command run in the node's namespace.
-    pub fn entry(&self, node: usize) -> impl Fn(&mut Command) + Send + Sync + 'static {
+    pub fn enter_namespace(&self, node: usize) -> impl Fn(&mut Command) + Send + Sync + 'static {
         let namespace = File::open(format!("/run/netns/{}-{node}", self.name)).expect("the namespace exists");
         move |command| {
             let descriptor = namespace.as_raw_fd();
@@ -63,9 +63,10 @@ impl Network {
     }
 
     /// Makes `node` drop `percent` of the packets from `others`, replacing its previous rules.
-    pub fn lose(&self, node: usize, others: &[usize], percent: u64) {
-        let some = if percent < 100 { format!("numgen random mod 100 < {percent}") } else { String::new() };
-        let rule = |other: &usize| format!("ip saddr {} {some} drop\n", self.host(*other));
+    pub fn drop_packets(&self, node: usize, others: &[usize], percent: u64) {
+        let sampling =
+            if percent < 100 { format!("numgen random mod 100 < {percent}") } else { String::new() };
+        let rule = |other: &usize| format!("ip saddr {} {sampling} drop\n", self.host(*other));
         let rules: String = others.iter().map(rule).collect();
         let table = format!(
             "table inet faults\ndelete table inet faults\ntable inet faults {{\nchain heard {{\n\
@@ -81,7 +82,7 @@ impl Network {
 
     /// Removes all faults.
     pub fn heal(&self) {
-        (1..=self.nodes).for_each(|node| self.lose(node, &[], 0));
+        (1..=self.nodes).for_each(|node| self.drop_packets(node, &[], 0));
     }
 }
 

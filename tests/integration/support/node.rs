@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use super::{Client, free_port};
 
 /// Maximum time to wait for startup.
-const START_MAX: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Node {
     child: Option<Child>,
     /// Holds the configuration file and the log.
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     /// Parent of the meta, data and WAL directories.
     data: PathBuf,
     /// Extra `[http]` keys, optionally followed by other sections.
@@ -31,9 +31,9 @@ pub struct Node {
 impl Node {
     /// Starts a node. `configuration` holds extra `[http]` keys, optionally followed by other sections.
     pub fn start(configuration: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let data = folder.path().to_owned();
-        Self::start_with(folder, data, configuration)
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let data = dir.path().to_owned();
+        Self::start_with(dir, data, configuration)
     }
 
     /// Like [`start`](Self::start), but stores the data in `data`.
@@ -50,15 +50,15 @@ impl Node {
     /// Starts a cluster node on the given host and RPC port. `prepare` customizes its command.
     pub fn start_member_at(
         host: &str,
-        node_port: u16,
+        rpc_port: u16,
         member: &str,
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
     ) -> Self {
         let (mut node, member) = (Self::stopped(configuration), member.to_owned());
-        (node.host, node.bind_address) = (host.to_owned(), format!("{host}:{node_port}"));
+        (node.host, node.bind_address) = (host.to_owned(), format!("{host}:{rpc_port}"));
         node.prepare = Box::new(move |command| prepare(command.env("TIDEMARK_JOIN", &member)));
-        node.start_again();
+        node.restart();
         node
     }
 
@@ -69,7 +69,7 @@ impl Node {
     ) -> Self {
         let mut node = Self::stopped(configuration);
         node.prepare = Box::new(prepare);
-        node.start_again();
+        node.restart();
         node
     }
 
@@ -77,74 +77,73 @@ impl Node {
     /// access the build directory.
     pub fn start_copied(configuration: &str, prepare: impl Fn(&mut Command) + Send + Sync + 'static) -> Self {
         let mut node = Self::stopped(configuration);
-        let copy = node.folder.path().join("tidemarkd");
+        let copy = node.dir.path().join("tidemarkd");
         std::fs::copy(&node.binary, &copy).expect("a copy of the server");
         (node.binary, node.prepare) = (copy, Box::new(prepare));
-        node.start_again();
+        node.restart();
         node
     }
 
-    fn start_with(folder: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
-        let mut node = Self::new(folder, data, configuration);
-        node.start_again();
+    fn start_with(dir: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
+        let mut node = Self::new(dir, data, configuration);
+        node.restart();
         node
     }
 
     fn stopped(configuration: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let data = folder.path().to_owned();
-        Self::new(folder, data, configuration)
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let data = dir.path().to_owned();
+        Self::new(dir, data, configuration)
     }
 
-    fn new(folder: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
+    fn new(dir: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
         // The node may run as another user.
-        std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755))
-            .expect("permissions can be set");
+        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("permissions can be set");
         let bind_address = "127.0.0.1:0".to_owned();
         let (configuration, prepare) = (configuration.to_owned(), Box::new(|_: &mut Command| {}));
         // `TIDEMARK_BINARY` selects another binary, such as a release build for measurements.
-        let named = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
-        let binary = named.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
+        let binary_override = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
+        let binary = binary_override.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
         let (host, port) = ("127.0.0.1".to_owned(), free_port());
-        Self { child: None, folder, data, configuration, bind_address, binary, prepare, host, port }
+        Self { child: None, dir, data, configuration, bind_address, binary, prepare, host, port }
     }
 
     /// Expects startup to fail with this configuration, and returns the log.
-    pub fn refusal(configuration: &str) -> String {
-        Self::stopped(configuration).refused()
+    pub fn startup_error(configuration: &str) -> String {
+        Self::stopped(configuration).expect_startup_failure()
     }
 
     /// Like [`startup_error`](Self::startup_error), but `prepare` customizes the command.
-    pub fn refusal_prepared(
+    pub fn startup_error_prepared(
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
     ) -> String {
         let mut node = Self::stopped(configuration);
         node.prepare = Box::new(prepare);
-        node.refused()
+        node.expect_startup_failure()
     }
 
     /// Expects a node with this RPC address to fail to join `member`, and returns the log.
-    pub fn refusal_to_join(bind_address: &str, member: &str) -> String {
+    pub fn join_error(bind_address: &str, member: &str) -> String {
         let mut node = Self::stopped("");
         node.bind_address = bind_address.to_owned();
         node.join_at(member);
-        node.refused()
+        node.expect_startup_failure()
     }
 
-    fn refused(mut self) -> String {
+    fn expect_startup_failure(mut self) -> String {
         let node = &mut self;
         node.spawn();
-        let begun = Instant::now();
+        let started = Instant::now();
         let child = node.child.as_mut().expect("just started");
         let status = loop {
             match child.try_wait().expect("a child") {
                 Some(status) => break status,
                 None => std::thread::sleep(Duration::from_millis(10)),
             }
-            let log = std::fs::read_to_string(node.folder.path().join("log")).unwrap_or_default();
+            let log = std::fs::read_to_string(node.dir.path().join("log")).unwrap_or_default();
             assert!(!log.contains("tidemarkd is ready"), "the node started unexpectedly");
-            assert!(begun.elapsed() < START_MAX, "the node neither started nor exited:\n{log}");
+            assert!(started.elapsed() < STARTUP_TIMEOUT, "the node neither started nor exited:\n{log}");
         };
         node.child = None;
         assert!(!status.success(), "the node unexpectedly exited with status 0:\n{}", node.log());
@@ -172,7 +171,7 @@ impl Node {
     }
 
     /// Starts the stopped node with its existing data and waits until it is ready.
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         self.spawn();
         let started = Instant::now();
         while self.client().try_request("GET", "/ready", &[], b"").is_none_or(|reply| reply.status >= 300) {
@@ -180,7 +179,11 @@ impl Node {
                 .child
                 .as_mut()
                 .is_some_and(|child| child.try_wait().is_ok_and(|status| status.is_some()));
-            assert!(!exited && started.elapsed() < START_MAX, "the node failed to start:\n{}", self.log());
+            assert!(
+                !exited && started.elapsed() < STARTUP_TIMEOUT,
+                "the node failed to start:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -190,14 +193,11 @@ impl Node {
         assert!(self.child.is_none(), "the node is already running");
         let log_requests =
             if self.configuration.contains("log-enabled") { "" } else { "log-enabled = false\n" };
-        let config = self.folder.path().join("config");
+        let config = self.dir.path().join("config");
         std::fs::write(&config, format!("[http]\n{log_requests}{}\n", self.configuration))
             .expect("the configuration can be written");
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.folder.path().join("log"))
-            .expect("a log file");
+        let log =
+            File::options().create(true).append(true).open(self.dir.path().join("log")).expect("a log file");
         let mut command = Command::new(&self.binary);
         command
             .args(["run", "-config"])
@@ -227,7 +227,7 @@ impl Node {
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     /// Returns the resident set size of the process.

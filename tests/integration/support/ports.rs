@@ -8,25 +8,25 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
 /// The ephemeral range starts at 32,768.
-const FIRST: u16 = 12_000;
+const FIRST_PORT: u16 = 12_000;
 const BLOCKS: u16 = 200;
 const BLOCK_PORTS: u16 = 100;
 
 /// A process reserves a block by listening on its first port.
 struct Ports {
-    held: Vec<TcpListener>,
+    reservations: Vec<TcpListener>,
     next: u16,
     end: u16,
 }
 
-static PORTS: Mutex<Ports> = Mutex::new(Ports { held: Vec::new(), next: 0, end: 0 });
+static PORTS: Mutex<Ports> = Mutex::new(Ports { reservations: Vec::new(), next: 0, end: 0 });
 
 /// Returns a localhost port that is free for TCP and UDP and that no other test will receive.
 pub fn free_port() -> u16 {
     let mut ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         if ports.next == ports.end {
-            ports.take_block();
+            ports.reserve_block();
         }
         let port = ports.next;
         ports.next += 1;
@@ -38,13 +38,13 @@ pub fn free_port() -> u16 {
 }
 
 impl Ports {
-    fn take_block(&mut self) {
+    fn reserve_block(&mut self) {
         let begin = std::process::id() % u32::from(BLOCKS);
-        let mut firsts = (0..BLOCKS).map(|at| FIRST + (begin as u16 + at) % BLOCKS * BLOCK_PORTS);
-        let taken =
-            firsts.find_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)));
-        let (first, held) = taken.expect("a block of ports");
-        self.held.push(held);
+        let mut block_starts = (0..BLOCKS).map(|at| FIRST_PORT + (begin as u16 + at) % BLOCKS * BLOCK_PORTS);
+        let reserved = block_starts
+            .find_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)));
+        let (first, listener) = reserved.expect("a block of ports");
+        self.reservations.push(listener);
         (self.next, self.end) = (first + 1, first + BLOCK_PORTS);
     }
 }

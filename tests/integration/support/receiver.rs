@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::TRUE_WITHIN;
+use super::WAIT_TIMEOUT;
 
 /// PEM certificate and key for 127.0.0.1.
 pub const LOCALHOST: &str = include_str!("localhost.pem");
@@ -24,7 +24,7 @@ fn tls() -> Arc<rustls::ServerConfig> {
 
 /// A received HTTP request.
 #[derive(Debug, Clone)]
-pub struct Posted {
+pub struct ReceivedRequest {
     pub head: String,
     pub body: String,
 }
@@ -32,62 +32,62 @@ pub struct Posted {
 /// A mock HTTP server. Its listener thread runs until the process exits.
 pub struct Receiver {
     pub port: u16,
-    posted: Arc<Mutex<Vec<Posted>>>,
+    requests: Arc<Mutex<Vec<ReceivedRequest>>>,
 }
 
 impl Receiver {
     /// Starts a server that responds to every request with `status`.
     pub fn start(status: u16) -> Self {
-        Self::start_with(move |stream, kept| serve(stream, status, kept))
+        Self::start_with(move |stream, received| serve(stream, status, received))
     }
 
     /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST`] certificate.
     pub fn start_tls(status: u16) -> Self {
         let config = tls();
-        Self::start_with(move |stream, kept| {
+        Self::start_with(move |stream, received| {
             if let Ok(connection) = rustls::ServerConnection::new(Arc::clone(&config)) {
-                serve(rustls::StreamOwned::new(connection, stream), status, kept);
+                serve(rustls::StreamOwned::new(connection, stream), status, received);
             }
         })
     }
 
-    fn start_with(serve: impl Fn(TcpStream, &Mutex<Vec<Posted>>) + Send + Sync + 'static) -> Self {
+    fn start_with(serve: impl Fn(TcpStream, &Mutex<Vec<ReceivedRequest>>) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("a local address").port();
-        let posted = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&posted);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let received = Arc::clone(&requests);
         let serve = Arc::new(serve);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (serve, kept) = (Arc::clone(&serve), Arc::clone(&kept));
-                std::thread::spawn(move || serve(stream, &kept));
+                let (serve, received) = (Arc::clone(&serve), Arc::clone(&received));
+                std::thread::spawn(move || serve(stream, &received));
             }
         });
-        Self { port, posted }
+        Self { port, requests }
     }
 
     /// Returns all requests received so far.
-    pub fn posted(&self) -> Vec<Posted> {
-        self.posted.lock().expect("no server panics").clone()
+    pub fn requests(&self) -> Vec<ReceivedRequest> {
+        self.requests.lock().expect("no server panics").clone()
     }
 
     /// Waits until the request bodies total at least `lines` lines, and returns all requests.
-    pub fn wait_for_lines(&self, lines: usize) -> Vec<Posted> {
+    pub fn wait_for_lines(&self, lines: usize) -> Vec<ReceivedRequest> {
         let started = Instant::now();
         loop {
-            let posted = self.posted();
-            let count: usize = posted.iter().map(|one| one.body.lines().count()).sum();
+            let requests = self.requests();
+            let count: usize = requests.iter().map(|request| request.body.lines().count()).sum();
             if count >= lines {
-                return posted;
+                return requests;
             }
-            assert!(started.elapsed() < TRUE_WITHIN, "received only {count} lines: {posted:?}");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "received only {count} lines: {requests:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 }
 
 /// Serves the requests of one connection. Bodies must have a `Content-Length`.
-fn serve(mut stream: impl Read + Write, status: u16, kept: &Mutex<Vec<Posted>>) {
+fn serve(mut stream: impl Read + Write, status: u16, received: &Mutex<Vec<ReceivedRequest>>) {
     let mut bytes = Vec::new();
     let mut chunk = [0; 4096];
     loop {
@@ -97,13 +97,13 @@ fn serve(mut stream: impl Read + Write, status: u16, kept: &Mutex<Vec<Posted>>) 
         let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
         let length =
             head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
-        let whole = end + 4 + length.unwrap_or(0);
-        if bytes.len() < whole {
+        let request_len = end + 4 + length.unwrap_or(0);
+        if bytes.len() < request_len {
             continue;
         }
-        let body = String::from_utf8_lossy(&bytes[end + 4..whole]).into_owned();
-        kept.lock().expect("no server panics").push(Posted { head, body });
-        bytes.drain(..whole);
+        let body = String::from_utf8_lossy(&bytes[end + 4..request_len]).into_owned();
+        received.lock().expect("no server panics").push(ReceivedRequest { head, body });
+        bytes.drain(..request_len);
         if stream.write_all(format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").as_bytes()).is_err() {
             return;
         }

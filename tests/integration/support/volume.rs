@@ -19,17 +19,17 @@ const SHUTDOWN: libc::c_ulong = 0x8004_587d;
 const WITHOUT_FLUSH: u32 = 2;
 
 /// Maximum time to wait for a device or mount operation.
-const WAIT_MAX: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub enum LossMode {
     Shutdown,
     Cache,
 }
 
 pub struct Volume {
-    folder: tempfile::TempDir,
-    loss: Loss,
+    dir: tempfile::TempDir,
+    loss: LossMode,
     device: String,
     /// The nbdkit and nbdfuse processes, if the loss mode uses them.
     servers: Vec<Child>,
@@ -37,19 +37,19 @@ pub struct Volume {
 
 impl Volume {
     /// Creates and mounts an empty file system.
-    pub fn new(loss: Loss) -> Self {
+    pub fn new(loss: LossMode) -> Self {
         Self::with_bytes(loss, IMAGE_BYTES)
     }
 
     /// Creates and mounts an empty file system of the given size.
-    pub fn with_bytes(loss: Loss, bytes: u64) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary directory");
+    pub fn with_bytes(loss: LossMode, bytes: u64) -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         for name in ["mount", "fuse"] {
-            std::fs::create_dir(folder.path().join(name)).expect("a directory");
+            std::fs::create_dir(dir.path().join(name)).expect("a directory");
         }
-        let image = File::create(folder.path().join("image")).expect("an image");
+        let image = File::create(dir.path().join("image")).expect("an image");
         image.set_len(bytes).expect("a sparse image");
-        let mut volume = Self { folder, loss, device: String::new(), servers: Vec::new() };
+        let mut volume = Self { dir, loss, device: String::new(), servers: Vec::new() };
         volume.connect();
         run("mkfs.ext4", &["-q", "-F", &volume.device]);
         volume.mount();
@@ -58,19 +58,19 @@ impl Volume {
 
     /// Returns the mount point.
     pub fn path(&self) -> PathBuf {
-        self.folder.path().join("mount")
+        self.dir.path().join("mount")
     }
 
     /// Simulates power loss. Later writes are not persisted.
-    pub fn cut(&mut self) {
+    pub fn cut_power(&mut self) {
         match self.loss {
-            Loss::Shutdown => {
+            LossMode::Shutdown => {
                 let root = File::open(self.path()).expect("the root of the file system");
                 // SAFETY: the ioctl only reads one `u32` through the pointer.
-                let done = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) };
-                assert_eq!(done, 0, "failed to shut down the file system");
+                let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) };
+                assert_eq!(result, 0, "failed to shut down the file system");
             }
-            Loss::Cache => {
+            LossMode::Cache => {
                 let nbdkit = &mut self.servers[0];
                 nbdkit.kill().expect("nbdkit runs");
                 let _ = nbdkit.wait();
@@ -79,19 +79,19 @@ impl Volume {
     }
 
     /// Remounts the file system. All processes that used it must have exited.
-    pub fn restore(&mut self) {
+    pub fn restore_power(&mut self) {
         self.disconnect();
         self.connect();
         self.mount();
     }
 
     fn file(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
+        self.dir.path().join(name).display().to_string()
     }
 
     fn connect(&mut self) {
         let mut backing = self.file("image");
-        if self.loss == Loss::Cache {
+        if self.loss == LossMode::Cache {
             let socket = self.file("socket");
             let _ = std::fs::remove_file(&socket);
             self.servers = vec![start(
@@ -103,7 +103,7 @@ impl Volume {
             self.servers.push(start("nbdfuse", &[&backing, "--unix", &socket]));
             wait_until("the image appears", || File::open(&backing).is_ok_and(|file| length(&file) > 0));
         }
-        let direct = format!("--direct-io={}", if self.loss == Loss::Cache { "on" } else { "off" });
+        let direct = format!("--direct-io={}", if self.loss == LossMode::Cache { "on" } else { "off" });
         self.device = run("losetup", &[&direct, "--find", "--show", &backing]).trim().to_owned();
     }
 
@@ -114,7 +114,7 @@ impl Volume {
     fn disconnect(&mut self) {
         let mount = self.file("mount");
         // The io_uring instances of a killed process keep its files open briefly.
-        let lazy: &[&str] = if self.loss == Loss::Cache { &["-l"] } else { &[] };
+        let lazy: &[&str] = if self.loss == LossMode::Cache { &["-l"] } else { &[] };
         wait_until("the file system is unmounted", || {
             let is_mounted =
                 std::fs::read_to_string("/proc/self/mounts").is_ok_and(|text| text.contains(&mount));
@@ -127,7 +127,7 @@ impl Volume {
             let _ = server.kill();
             let _ = server.wait();
         }
-        if self.loss == Loss::Cache {
+        if self.loss == LossMode::Cache {
             succeeds("fusermount3", &["-u", "-z", &self.file("fuse")]);
         }
     }
@@ -158,15 +158,15 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{program} {arguments:?}: {told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_MAX;
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {WAIT_MAX:?} waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting until {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -23,7 +23,7 @@ use std::task::Poll;
 
 use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use state::{Entry, NameChange, Node, Random, State, Verdict, apply_names, normal, parent_of};
+use state::{Entry, Inode, NameChange, Outcome, Random, State, apply_names, normalize_path, parent_of};
 
 /// The initial settings of a simulated disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +37,7 @@ pub struct SimOptions {
 
 /// How operations behave on a stopped disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stopped {
+pub enum StopMode {
     /// Operations return EIO.
     Fails,
     /// Operations never complete.
@@ -54,7 +54,7 @@ pub struct SimDisk {
 pub struct SimFile {
     disk: SimDisk,
     path: String,
-    node: Rc<RefCell<Node>>,
+    node: Rc<RefCell<Inode>>,
     mode: OpenMode,
 }
 
@@ -129,7 +129,7 @@ impl SimDisk {
 
     /// Stops the disk at the given zero-based change, counted as in [`SimDisk::changes`]. That change may
     /// partially take effect, but never reports success.
-    pub fn stop_at_change(&self, change: u64, stopped: Stopped) {
+    pub fn stop_at_change(&self, change: u64, stopped: StopMode) {
         self.state.borrow_mut().stop_at_change = Some((change, stopped));
     }
 
@@ -199,7 +199,7 @@ impl SimDisk {
     pub fn kill(&self) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
-            state.stopped = Some(Stopped::Fails);
+            state.stopped = Some(StopMode::Fails);
             state.wake();
         }
         let options = SimOptions { seed: state.random.next(), ..state.options };
@@ -222,7 +222,7 @@ impl SimDisk {
     pub fn crash_with_seed(&self, seed: u64) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
-            state.stopped = Some(Stopped::Fails);
+            state.stopped = Some(StopMode::Fails);
             state.wake();
         }
         let mut random = Random(seed);
@@ -245,8 +245,8 @@ impl SimDisk {
 
     /// Creates or replaces a file durably. This does not count as a change.
     pub fn put_file(&self, path: &str, bytes: Vec<u8>) {
-        let path = normal(path);
-        let node = Node { durable: bytes.clone(), bytes, ..Node::default() };
+        let path = normalize_path(path);
+        let node = Inode { durable: bytes.clone(), bytes, ..Inode::default() };
         let entry = Entry::File(Rc::new(RefCell::new(node)));
         let mut state = self.state.borrow_mut();
         let mut parent = parent_of(&path);
@@ -260,8 +260,8 @@ impl SimDisk {
     }
 
     /// Flips the bits of `mask` in one stored byte.
-    pub fn flip(&self, path: &str, offset: usize, mask: u8) {
-        self.damage(path, |node| {
+    pub fn flip_bits(&self, path: &str, offset: usize, mask: u8) {
+        self.corrupt(path, |node| {
             for bytes in [&mut node.bytes, &mut node.durable] {
                 if let Some(byte) = bytes.get_mut(offset) {
                     *byte ^= mask;
@@ -271,17 +271,17 @@ impl SimDisk {
     }
 
     /// Truncates a stored file, to simulate corruption.
-    pub fn cut(&self, path: &str, length: usize) {
-        self.damage(path, |node| {
+    pub fn truncate_file(&self, path: &str, length: usize) {
+        self.corrupt(path, |node| {
             node.bytes.truncate(length);
             node.durable.truncate(length);
             node.dirty.retain(|&block| block * BLOCK_BYTES < length);
         });
     }
 
-    fn damage(&self, path: &str, change: impl FnOnce(&mut Node)) {
+    fn corrupt(&self, path: &str, change: impl FnOnce(&mut Inode)) {
         let state = self.state.borrow();
-        match state.names.get(&normal(path)) {
+        match state.names.get(&normalize_path(path)) {
             Some(Entry::File(node)) => change(&mut node.borrow_mut()),
             _ => panic!("BUG: cannot corrupt {path}: not a file"),
         }
@@ -321,26 +321,26 @@ impl SimDisk {
     }
 
     /// Returns `Ok` while the disk is running. Otherwise fails or hangs, according to the stop mode.
-    async fn while_running(&self, operation: &'static str, path: &str) -> Result<()> {
+    async fn check_running(&self, operation: &'static str, path: &str) -> Result<()> {
         let stopped = self.state.borrow().stopped;
         match stopped {
             None => Ok(()),
-            Some(Stopped::Fails) => Err(io_error(operation, path, libc::EIO)),
-            Some(Stopped::Hangs) => std::future::pending().await,
+            Some(StopMode::Fails) => Err(io_error(operation, path, libc::EIO)),
+            Some(StopMode::Hangs) => std::future::pending().await,
         }
     }
 
     /// Completes an operation that has taken effect: waits, then returns its result unless the disk has
     /// stopped.
-    async fn answer(&self, verdict: Verdict, operation: &'static str, path: &str) -> Result<()> {
-        if verdict == Verdict::IsTheLast {
+    async fn complete(&self, verdict: Outcome, operation: &'static str, path: &str) -> Result<()> {
+        if verdict == Outcome::StopsDisk {
             self.state.borrow_mut().stop();
         } else {
             self.delay().await;
         }
-        self.while_running(operation, path).await?;
+        self.check_running(operation, path).await?;
         match verdict {
-            Verdict::Fails => {
+            Outcome::Fails => {
                 self.state.borrow_mut().has_failed = true;
                 Err(io_error(operation, path, libc::EIO))
             }
@@ -349,7 +349,7 @@ impl SimDisk {
     }
 
     async fn change_names(&self, operation: &'static str, path: &str, change: NameChange) -> Result<()> {
-        self.while_running(operation, path).await?;
+        self.check_running(operation, path).await?;
         let verdict = {
             let mut state = self.state.borrow_mut();
             let verdict = state.count_change();
@@ -357,7 +357,7 @@ impl SimDisk {
             state.pending_names.push(change);
             verdict
         };
-        self.answer(verdict, operation, path).await
+        self.complete(verdict, operation, path).await
     }
 }
 
@@ -365,8 +365,8 @@ impl Disk for SimDisk {
     type File = SimFile;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<SimFile> {
-        let path = normal(path);
-        self.while_running("open", &path).await?;
+        let path = normalize_path(path);
+        self.check_running("open", &path).await?;
         let found = self.state.borrow().names.get(&path).cloned();
         let node = match found {
             Some(Entry::File(node)) => {
@@ -379,7 +379,7 @@ impl Disk for SimDisk {
                 if !self.state.borrow().is_dir(parent_of(&path)) {
                     return Err(io_error("open", &path, libc::ENOENT));
                 }
-                let node = Rc::new(RefCell::new(Node::default()));
+                let node = Rc::new(RefCell::new(Inode::default()));
                 let change = vec![(path.clone(), Some(Entry::File(node.clone())))];
                 self.change_names("open", &path, change).await?;
                 node
@@ -390,7 +390,7 @@ impl Disk for SimDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let (from, to) = (normal(from), normal(to));
+        let (from, to) = (normalize_path(from), normalize_path(to));
         let found = self.state.borrow().names.get(&from).cloned();
         let entry = match found {
             Some(Entry::File(node)) => Entry::File(node),
@@ -407,10 +407,10 @@ impl Disk for SimDisk {
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
-        let path = normal(path);
+        let path = normalize_path(path);
         let found = self.state.borrow().names.get(&path).cloned();
         match found {
-            None => self.while_running("remove", &path).await,
+            None => self.check_running("remove", &path).await,
             Some(Entry::Dir) => Err(io_error("remove", &path, libc::EISDIR)),
             Some(_) if self.state.borrow().fails_removals => Err(io_error("remove", &path, libc::EBUSY)),
             Some(Entry::File(node)) => {
@@ -423,9 +423,9 @@ impl Disk for SimDisk {
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        let path = normal(path);
+        let path = normalize_path(path);
         if !self.state.borrow().is_dir(&path) {
-            return self.while_running("remove directory", &path).await;
+            return self.check_running("remove directory", &path).await;
         }
         if self.state.borrow().names.keys().any(|name| parent_of(name) == path) {
             return Err(io_error("remove directory", &path, libc::ENOTEMPTY));
@@ -434,8 +434,8 @@ impl Disk for SimDisk {
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
-        let path = normal(path);
-        self.while_running("create directory", &path).await?;
+        let path = normalize_path(path);
+        self.check_running("create directory", &path).await?;
         let mut ends: Vec<usize> = path.match_indices('/').map(|(at, _)| at).collect();
         ends.push(path.len());
         for end in ends {
@@ -450,8 +450,8 @@ impl Disk for SimDisk {
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        let path = normal(path);
-        self.while_running("sync directory", &path).await?;
+        let path = normalize_path(path);
+        self.check_running("sync directory", &path).await?;
         if !self.state.borrow().is_dir(&path) {
             return Err(io_error("sync directory", &path, libc::ENOENT));
         }
@@ -460,15 +460,15 @@ impl Disk for SimDisk {
             state.count_sync()
         };
         let pending = self.state.borrow().pending_names.len();
-        self.answer(verdict, "sync directory", &path).await?;
+        self.complete(verdict, "sync directory", &path).await?;
         self.state.borrow_mut().sync_names(&path, pending);
         Ok(())
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        let path = normal(path);
+        let path = normalize_path(path);
         if !self.state.borrow().is_dir(&path) {
-            self.while_running("list", &path).await?;
+            self.check_running("list", &path).await?;
             self.delay().await;
             return Ok(Vec::new());
         }
@@ -479,11 +479,11 @@ impl Disk for SimDisk {
             if parent_of(name) != path || name.is_empty() {
                 continue;
             }
-            let short = name.rsplit('/').next().unwrap_or(name).to_owned();
+            let file_name = name.rsplit('/').next().unwrap_or(name).to_owned();
             entries.push(match entry {
-                Entry::Dir => DirEntry { name: short, is_dir: true, length: 0 },
+                Entry::Dir => DirEntry { name: file_name, is_dir: true, length: 0 },
                 Entry::File(node) => {
-                    DirEntry { name: short, is_dir: false, length: node.borrow().bytes.len() as u64 }
+                    DirEntry { name: file_name, is_dir: false, length: node.borrow().bytes.len() as u64 }
                 }
             });
         }
@@ -492,7 +492,7 @@ impl Disk for SimDisk {
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.while_running("free bytes", "").await?;
+        self.check_running("free bytes", "").await?;
         Ok(self.state.borrow().free_bytes())
     }
 }
@@ -513,9 +513,9 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        self.disk.while_running("read", &self.path).await?;
+        self.disk.check_running("read", &self.path).await?;
         let verdict = self.disk.state.borrow_mut().count_read();
-        self.disk.answer(verdict, "read", &self.path).await?;
+        self.disk.complete(verdict, "read", &self.path).await?;
         let node = self.node.borrow();
         let start = (offset as usize).min(node.bytes.len());
         let end = start.saturating_add(length).min(node.bytes.len());
@@ -526,29 +526,29 @@ impl DiskFile for SimFile {
         assert!(self.mode != OpenMode::Read, "BUG: write to {}, opened for reading", self.path);
         assert!(offset.is_multiple_of(BLOCK_BYTES as u64), "BUG: write to {} is not aligned", self.path);
         assert!(buffer.len().is_multiple_of(BLOCK_BYTES), "BUG: write to {} is not whole blocks", self.path);
-        self.disk.while_running("write", &self.path).await?;
+        self.disk.check_running("write", &self.path).await?;
         let offset = offset as usize;
         let bytes = buffer.as_slice();
-        let (verdict, room) = {
+        let (verdict, has_space) = {
             let mut state = self.disk.state.borrow_mut();
             let verdict = state.count_write();
             state.written_bytes += bytes.len() as u64;
             let grown = (offset + bytes.len()).saturating_sub(self.node.borrow().bytes.len());
             (verdict, state.free_bytes() >= grown as u64)
         };
-        let part = match (room, verdict) {
+        let part = match (has_space, verdict) {
             // A full or failing disk may apply part of the write.
-            (false, _) | (_, Verdict::Fails) => {
+            (false, _) | (_, Outcome::Fails) => {
                 let blocks = (bytes.len() / BLOCK_BYTES) as u64;
-                let fitting = self.disk.state.borrow().free_bytes() / BLOCK_BYTES as u64;
-                let taken = self.disk.state.borrow_mut().random.below(blocks.min(fitting) + 1);
-                &bytes[..taken as usize * BLOCK_BYTES]
+                let free_blocks = self.disk.state.borrow().free_bytes() / BLOCK_BYTES as u64;
+                let written_blocks = self.disk.state.borrow_mut().random.below(blocks.min(free_blocks) + 1);
+                &bytes[..written_blocks as usize * BLOCK_BYTES]
             }
             _ => bytes,
         };
         self.cache_write(offset, part);
-        self.disk.answer(verdict, "write", &self.path).await?;
-        if !room {
+        self.disk.complete(verdict, "write", &self.path).await?;
+        if !has_space {
             return Err(Error::DiskFull { free_bytes: self.disk.state.borrow().free_bytes() });
         }
         if self.mode == OpenMode::WriteDurable {
@@ -558,14 +558,14 @@ impl DiskFile for SimFile {
     }
 
     async fn sync(&self) -> Result<()> {
-        self.disk.while_running("sync", &self.path).await?;
+        self.disk.check_running("sync", &self.path).await?;
         let verdict = self.disk.state.borrow_mut().count_sync();
-        if verdict == Verdict::Fails {
-            self.node.borrow_mut().forget_dirty(&mut self.disk.state.borrow_mut().random);
+        if verdict == Outcome::Fails {
+            self.node.borrow_mut().fail_sync(&mut self.disk.state.borrow_mut().random);
         }
         // A sync covers only the data written before it started.
         let blocks: Vec<usize> = self.node.borrow().dirty.iter().copied().collect();
-        self.disk.answer(verdict, "sync", &self.path).await?;
+        self.disk.complete(verdict, "sync", &self.path).await?;
         let mut node = self.node.borrow_mut();
         for block in blocks {
             node.sync_range(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
@@ -575,12 +575,12 @@ impl DiskFile for SimFile {
     }
 
     async fn length(&self) -> Result<u64> {
-        self.disk.while_running("length", &self.path).await?;
+        self.disk.check_running("length", &self.path).await?;
         Ok(self.node.borrow().bytes.len() as u64)
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        self.disk.while_running("truncate", &self.path).await?;
+        self.disk.check_running("truncate", &self.path).await?;
         let verdict = self.disk.state.borrow_mut().count_change();
         {
             let mut node = self.node.borrow_mut();
@@ -592,7 +592,7 @@ impl DiskFile for SimFile {
                 node.dirty.insert(length / BLOCK_BYTES);
             }
         }
-        self.disk.answer(verdict, "truncate", &self.path).await
+        self.disk.complete(verdict, "truncate", &self.path).await
     }
 
     async fn close(self) -> Result<()> {

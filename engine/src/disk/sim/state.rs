@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::task::Waker;
 
-use super::{SimOptions, Stopped};
+use super::{SimOptions, StopMode};
 use crate::disk::BLOCK_BYTES;
 
 /// The granularity at which a block can be torn.
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Default)]
-pub(super) struct Node {
+pub(super) struct Inode {
     /// The contents visible to reads.
     pub(super) bytes: Vec<u8>,
     /// The contents guaranteed to survive a power failure.
@@ -31,7 +31,7 @@ pub(super) struct Node {
 #[derive(Clone)]
 pub(super) enum Entry {
     Dir,
-    File(Rc<RefCell<Node>>),
+    File(Rc<RefCell<Inode>>),
 }
 
 /// An atomic namespace change. Each path is set to the entry, or removed if the entry is `None`.
@@ -52,8 +52,8 @@ pub(super) struct State {
     pub(super) fails_removals: bool,
     pub(super) syncs: u64,
     pub(super) reads: u64,
-    pub(super) stop_at_change: Option<(u64, Stopped)>,
-    pub(super) stopped: Option<Stopped>,
+    pub(super) stop_at_change: Option<(u64, StopMode)>,
+    pub(super) stopped: Option<StopMode>,
     pub(super) fail_write_at: Option<u64>,
     pub(super) fail_sync_at: Option<u64>,
     /// The indexes of the reads that fail.
@@ -65,14 +65,14 @@ pub(super) struct State {
 
 /// The outcome that the fault plan assigns to an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Outcome {
     Proceeds,
     Fails,
     /// The operation may take effect, but the disk stops before it completes.
-    IsTheLast,
+    StopsDisk,
 }
 
-impl Node {
+impl Inode {
     pub(super) fn sync_range(&mut self, start: usize, end: usize) {
         let end = end.min(self.bytes.len());
         if end > self.durable.len() {
@@ -95,7 +95,7 @@ impl Node {
     }
 
     /// Simulates a failed sync. Some dirty blocks become durable. The rest never will, but remain readable.
-    pub(super) fn forget_dirty(&mut self, random: &mut Random) {
+    pub(super) fn fail_sync(&mut self, random: &mut Random) {
         for block in std::mem::take(&mut self.dirty) {
             if random.below(2) == 0 {
                 self.sync_range(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
@@ -104,7 +104,7 @@ impl Node {
         self.length_is_dirty = false;
     }
 
-    pub(super) fn after_crash(&self, random: &mut Random) -> Node {
+    pub(super) fn after_crash(&self, random: &mut Random) -> Inode {
         let mut bytes = self.durable.clone();
         if self.length_is_dirty {
             let (low, high) = (bytes.len().min(self.bytes.len()), bytes.len().max(self.bytes.len()));
@@ -120,17 +120,17 @@ impl Node {
             for sector in 0..BLOCK_BYTES / SECTOR_BYTES {
                 let start = block * BLOCK_BYTES + sector * SECTOR_BYTES;
                 let end = (start + SECTOR_BYTES).min(bytes.len()).min(self.bytes.len());
-                let is_kept = match keep {
+                let survives = match keep {
                     0 => false,
                     1 | 2 => true,
                     _ => random.below(2) == 0,
                 };
-                if is_kept && start < end {
+                if survives && start < end {
                     bytes[start..end].copy_from_slice(&self.bytes[start..end]);
                 }
             }
         }
-        Node { durable: bytes.clone(), bytes, ..Node::default() }
+        Inode { durable: bytes.clone(), bytes, ..Inode::default() }
     }
 }
 
@@ -156,7 +156,7 @@ impl State {
 
     pub(super) fn stop(&mut self) {
         if self.stopped.is_none() {
-            self.stopped = Some(self.stop_at_change.map_or(Stopped::Fails, |(_, stopped)| stopped));
+            self.stopped = Some(self.stop_at_change.map_or(StopMode::Fails, |(_, stopped)| stopped));
         }
         self.wake();
     }
@@ -167,75 +167,75 @@ impl State {
         }
     }
 
-    pub(super) fn count_change(&mut self) -> Verdict {
+    pub(super) fn count_change(&mut self) -> Outcome {
         let change = self.changes;
         self.changes += 1;
         match self.stop_at_change {
-            Some((at, _)) if change >= at => Verdict::IsTheLast,
-            _ => Verdict::Proceeds,
+            Some((at, _)) if change >= at => Outcome::StopsDisk,
+            _ => Outcome::Proceeds,
         }
     }
 
-    pub(super) fn count_write(&mut self) -> Verdict {
+    pub(super) fn count_write(&mut self) -> Outcome {
         let verdict = self.count_change();
         let write = self.writes;
         self.writes += 1;
         match verdict {
-            Verdict::Proceeds if self.fail_write_at == Some(write) => Verdict::Fails,
+            Outcome::Proceeds if self.fail_write_at == Some(write) => Outcome::Fails,
             verdict => verdict,
         }
     }
 
-    pub(super) fn count_sync(&mut self) -> Verdict {
+    pub(super) fn count_sync(&mut self) -> Outcome {
         let verdict = self.count_change();
         let sync = self.syncs;
         self.syncs += 1;
         match verdict {
-            Verdict::Proceeds if self.fail_sync_at == Some(sync) => Verdict::Fails,
+            Outcome::Proceeds if self.fail_sync_at == Some(sync) => Outcome::Fails,
             verdict => verdict,
         }
     }
 
-    pub(super) fn count_read(&mut self) -> Verdict {
+    pub(super) fn count_read(&mut self) -> Outcome {
         let read = self.reads;
         self.reads += 1;
-        if self.fail_reads_at.contains(&read) { Verdict::Fails } else { Verdict::Proceeds }
+        if self.fail_reads_at.contains(&read) { Outcome::Fails } else { Outcome::Proceeds }
     }
 
     /// Makes durable those of the first `pending` changes that affect `dir`.
-    pub(super) fn sync_names(&mut self, folder: &str, pending: usize) {
-        let mut kept = Vec::new();
+    pub(super) fn sync_names(&mut self, dir: &str, pending: usize) {
+        let mut still_pending = Vec::new();
         for (position, change) in std::mem::take(&mut self.pending_names).into_iter().enumerate() {
-            if position < pending && change.iter().any(|(path, _)| parent_of(path) == folder) {
+            if position < pending && change.iter().any(|(path, _)| parent_of(path) == dir) {
                 apply_names(&mut self.durable_names, &change);
             } else {
-                kept.push(change);
+                still_pending.push(change);
             }
         }
-        self.pending_names = kept;
+        self.pending_names = still_pending;
     }
 
     pub(super) fn names_after_crash(&self, random: &mut Random) -> BTreeMap<String, Entry> {
         // The number of unsynced changes that survive in each directory.
-        let mut changes_by_folder: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut changes_by_dir: BTreeMap<&str, u64> = BTreeMap::new();
         for change in &self.pending_names {
-            let folders: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
-            for folder in folders {
-                *changes_by_folder.entry(folder).or_default() += 1;
+            let dirs: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
+            for dir in dirs {
+                *changes_by_dir.entry(dir).or_default() += 1;
             }
         }
-        for count in changes_by_folder.values_mut() {
+        for count in changes_by_dir.values_mut() {
             *count = random.below(*count + 1);
         }
         let mut names = self.durable_names.clone();
         for change in &self.pending_names {
-            let folders: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
-            if folders.iter().all(|folder| changes_by_folder[folder] > 0) {
+            let dirs: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
+            if dirs.iter().all(|dir| changes_by_dir[dir] > 0) {
                 apply_names(&mut names, change);
             }
-            for folder in folders {
-                if let Some(left) = changes_by_folder.get_mut(folder) {
-                    *left = left.saturating_sub(1);
+            for dir in dirs {
+                if let Some(remaining) = changes_by_dir.get_mut(dir) {
+                    *remaining = remaining.saturating_sub(1);
                 }
             }
         }
@@ -271,7 +271,7 @@ pub(super) fn apply_names(names: &mut BTreeMap<String, Entry>, change: &NameChan
     }
 }
 
-pub(super) fn normal(path: &str) -> String {
+pub(super) fn normalize_path(path: &str) -> String {
     path.split('/').filter(|part| !part.is_empty() && *part != ".").collect::<Vec<_>>().join("/")
 }
 

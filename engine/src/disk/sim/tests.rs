@@ -9,7 +9,7 @@ fn block(byte: u8) -> AlignedBuffer {
 }
 
 #[test]
-fn a_durable_write_in_a_synced_folder_survives_every_power_cut() {
+fn durable_write_in_synced_dir_survives_any_crash() {
     let disk = SimDisk::new(1);
     block_on(async {
         disk.create_dir_all("a/b").await.unwrap();
@@ -23,7 +23,7 @@ fn a_durable_write_in_a_synced_folder_survives_every_power_cut() {
 }
 
 #[test]
-fn unsynced_bytes_and_names_are_sometimes_lost_sometimes_kept_and_sometimes_torn() {
+fn unsynced_changes_may_be_lost_preserved_or_torn() {
     let disk = SimDisk::new(2);
     block_on(async {
         let file = disk.open("old", OpenMode::Write).await.unwrap();
@@ -33,25 +33,25 @@ fn unsynced_bytes_and_names_are_sometimes_lost_sometimes_kept_and_sometimes_torn
         file.write_at(0, block(2)).await.unwrap();
         disk.open("new", OpenMode::Write).await.unwrap();
     });
-    let (mut lost, mut kept, mut torn, mut named, mut unnamed) = (0, 0, 0, 0, 0);
+    let (mut lost, mut preserved, mut torn, mut created, mut not_created) = (0, 0, 0, 0, 0);
     for seed in 0..200 {
         let files = disk.crash_with_seed(seed).files();
         match files.iter().any(|(path, _)| path == "new") {
-            true => named += 1,
-            false => unnamed += 1,
+            true => created += 1,
+            false => not_created += 1,
         }
         let bytes = &files.iter().find(|(path, _)| path == "old").unwrap().1;
         match (bytes.contains(&1), bytes.contains(&2)) {
             (true, true) => torn += 1,
             (true, false) => lost += 1,
-            _ => kept += 1,
+            _ => preserved += 1,
         }
     }
-    assert!(lost > 10 && kept > 10 && torn > 10 && named > 10 && unnamed > 10);
+    assert!(lost > 10 && preserved > 10 && torn > 10 && created > 10 && not_created > 10);
 }
 
 #[test]
-fn bytes_behind_a_failed_sync_are_read_back_but_never_become_durable() {
+fn data_is_readable_but_not_durable_after_failed_sync() {
     let disk = SimDisk::new(3);
     let lost = block_on(async {
         let file = disk.open("f", OpenMode::Write).await.unwrap();
@@ -70,7 +70,7 @@ fn bytes_behind_a_failed_sync_are_read_back_but_never_become_durable() {
 }
 
 #[test]
-fn a_stopped_disk_answers_nothing_and_the_same_seed_gives_the_same_image() {
+fn stopped_disk_fails_and_crash_images_are_deterministic() {
     let run = |stopped| {
         let disk = SimDisk::with_options(SimOptions { seed: 4, polls_max: 5, capacity_bytes: None });
         disk.stop_at_change(3, stopped);
@@ -83,12 +83,12 @@ fn a_stopped_disk_answers_nothing_and_the_same_seed_gives_the_same_image() {
         block_on(or(work, disk.stopped()));
         disk.crash().files()
     };
-    assert_eq!(run(Stopped::Fails), run(Stopped::Fails));
-    run(Stopped::Hangs);
+    assert_eq!(run(StopMode::Fails), run(StopMode::Fails));
+    run(StopMode::Hangs);
 }
 
 #[test]
-fn a_full_disk_says_so_and_takes_writes_again_when_there_is_room() {
+fn full_disk_rejects_writes_until_space_is_available() {
     let disk = SimDisk::with_options(SimOptions { seed: 5, polls_max: 0, capacity_bytes: Some(8192) });
     block_on(async {
         let file = disk.open("f", OpenMode::WriteDurable).await.unwrap();
@@ -104,7 +104,7 @@ fn a_full_disk_says_so_and_takes_writes_again_when_there_is_room() {
 }
 
 #[test]
-fn a_rename_is_atomic_and_only_empty_directories_can_be_removed() {
+fn rename_is_atomic_and_only_empty_dirs_are_removable() {
     let disk = SimDisk::new(6);
     block_on(async {
         disk.create_dir_all("d/e").await.unwrap();

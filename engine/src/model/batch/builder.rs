@@ -1,7 +1,7 @@
 //! Builds a batch point by point.
 
 use super::values::copy_values;
-use super::{Batch, HEADER_BYTES, Header, NO_TIMES, RowStart, le_u16, with_time};
+use super::{Batch, HEADER_BYTES, Header, NO_TIMES, RowBase, le_u16, with_time};
 use crate::model::field::FieldType;
 use crate::model::series_key;
 use crate::model::varint::{put_varint, write_varints, zigzag};
@@ -26,11 +26,11 @@ pub struct BatchBuilder {
     row_count: u32,
     /// The previous series key and row, for prefix compression and delta encoding.
     key: Vec<u8>,
-    before: RowStart,
+    previous: RowBase,
     /// Minimum and maximum timestamp. Valid only if there are rows.
     times: (i64, i64),
     /// Size of the previous batch, used as a capacity hint for the next.
-    expected: usize,
+    capacity_hint: usize,
 }
 
 impl BatchBuilder {
@@ -102,18 +102,18 @@ impl BatchBuilder {
     /// instruction count.
     #[inline(always)]
     pub fn add_row(&mut self, series: u32, shape: u32, timestamp: i64, values: &[u8]) {
-        let room = self.rows_length + ROW_HEADER_MAX + values.len();
-        if self.rows.len() < room {
-            self.rows.resize(2 * room, 0);
+        let needed = self.rows_length + ROW_HEADER_MAX + values.len();
+        if self.rows.len() < needed {
+            self.rows.resize(2 * needed, 0);
         }
         let out = &mut self.rows[self.rows_length..];
         let mut length = 0;
-        let step = i64::from(series) - i64::from(self.before.series);
-        let time_step = timestamp.wrapping_sub(self.before.timestamp);
-        let numbers = [zigzag(step), u64::from(shape), zigzag(time_step), values.len() as u64];
+        let series_delta = i64::from(series) - i64::from(self.previous.series);
+        let time_delta = timestamp.wrapping_sub(self.previous.timestamp);
+        let numbers = [zigzag(series_delta), u64::from(shape), zigzag(time_delta), values.len() as u64];
         write_varints(out, &mut length, numbers);
         copy_values(&mut out[length..length + values.len()], values);
-        self.before = RowStart { series: series.wrapping_add(1), timestamp };
+        self.previous = RowBase { series: series.wrapping_add(1), timestamp };
         self.times = with_time(if self.row_count == 0 { NO_TIMES } else { self.times }, timestamp);
         self.rows_length += length + values.len();
         self.row_count += 1;
@@ -121,7 +121,7 @@ impl BatchBuilder {
 
     #[cold]
     fn begin(&mut self) {
-        self.head.reserve(self.expected.max(HEADER_BYTES));
+        self.head.reserve(self.capacity_hint.max(HEADER_BYTES));
         self.head.resize(HEADER_BYTES, 0);
     }
 
@@ -157,7 +157,7 @@ impl BatchBuilder {
             times: if self.row_count == 0 { NO_TIMES } else { self.times },
             bytes,
         };
-        self.expected = length;
+        self.capacity_hint = length;
         self.clear();
         batch
     }
@@ -167,7 +167,7 @@ impl BatchBuilder {
         self.shapes.clear();
         self.rows_length = 0;
         self.key.clear();
-        self.before = RowStart::default();
+        self.previous = RowBase::default();
         (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
     }
 }

@@ -96,11 +96,11 @@ impl Batch {
     /// Validates the rows and returns their minimum and maximum timestamp.
     fn check_rows(&self, header: &Header) -> Result<(i64, i64), BatchError> {
         let mut rest = &self.bytes[self.rows_at as usize..];
-        let (mut before, mut times) = (RowStart::default(), NO_TIMES);
+        let (mut previous, mut times) = (RowBase::default(), NO_TIMES);
         // Consecutive rows usually share a shape, so cache the properties of the last one.
         let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
         for _ in 0..header.rows {
-            let (row, after) = take_row(rest, &mut before).ok_or(BatchError("row"))?;
+            let (row, after) = take_row(rest, &mut previous).ok_or(BatchError("row"))?;
             if row.series >= header.series || row.shape as usize >= self.shapes.len() {
                 return Err(BatchError("row reference"));
             }
@@ -108,9 +108,9 @@ impl Batch {
                 (last_shape, fixed_length) = (row.shape, values_length(self.shape(row.shape)));
                 integers = integer_count(self.shape(row.shape));
             }
-            let is_sound = fixed_length == Some(row.values.len())
+            let is_valid = fixed_length == Some(row.values.len())
                 || integers.is_some_and(|count| are_integers(row.values, count));
-            if !is_sound {
+            if !is_valid {
                 check_values(self.shape(row.shape), row.values)?;
             }
             times = with_time(times, row.timestamp);
@@ -142,10 +142,10 @@ impl Batch {
 
     /// Returns a copy without the rows whose shape is marked in `rejected`, and without series and shapes
     /// that become unused.
-    pub fn without(&self, refused: &[bool]) -> Self {
-        let (keys, mut builder) = (self.series().whole(), BatchBuilder::new());
+    pub fn without_shapes(&self, rejected: &[bool]) -> Self {
+        let (keys, mut builder) = (self.series().decode_all(), BatchBuilder::new());
         let (mut series, mut shapes) = (vec![None; self.series_count()], vec![None; self.shape_count()]);
-        for row in self.rows().filter(|row| !refused[row.shape as usize]) {
+        for row in self.rows().filter(|row| !rejected[row.shape as usize]) {
             let series = *series[row.series as usize].get_or_insert_with(|| {
                 let (hash, key) = keys.get(row.series);
                 builder.add_series(hash, key)
@@ -174,7 +174,7 @@ impl Batch {
 
     /// Reads the version of an encoded batch without validating it. Returns `None` if `bytes` is shorter than
     /// a header.
-    pub fn version_of(bytes: &[u8]) -> Option<Version> {
+    pub fn peek_version(bytes: &[u8]) -> Option<Version> {
         (bytes.len() >= HEADER_BYTES).then(|| (le_u64(bytes, 8), le_u64(bytes, 16)))
     }
 
@@ -207,7 +207,7 @@ impl Batch {
 
     /// Iterates over the rows in arrival order.
     pub fn rows(&self) -> Rows<'_> {
-        Rows { rest: &self.bytes[self.rows_at as usize..], before: RowStart::default() }
+        Rows { rest: &self.bytes[self.rows_at as usize..], previous: RowBase::default() }
     }
 }
 
@@ -229,7 +229,7 @@ impl SeriesKeys {
     /// Returns the hash and canonical key of the series at `position`.
     pub fn get(&self, position: u32) -> (u64, &[u8]) {
         let at = position as usize;
-        let start = at.checked_sub(1).map_or(0, |before| self.ends[before].1);
+        let start = at.checked_sub(1).map_or(0, |previous| self.ends[previous].1);
         let (hash, end) = self.ends[at];
         (hash, &self.keys[start..end])
     }
@@ -237,7 +237,7 @@ impl SeriesKeys {
 
 impl<'a> SeriesTable<'a> {
     /// Decompresses all remaining keys for random access.
-    pub fn whole(mut self) -> SeriesKeys {
+    pub fn decode_all(mut self) -> SeriesKeys {
         let (mut all, mut last) = (SeriesKeys::default(), 0);
         loop {
             let start = all.keys.len();
@@ -251,7 +251,7 @@ impl<'a> SeriesTable<'a> {
     /// empty on the first call.
     #[inline]
     pub fn next(&mut self, key: &mut Vec<u8>) -> Option<u64> {
-        let (hash, shared, rest) = self.take()?;
+        let (hash, shared, rest) = self.next_entry()?;
         key.truncate(shared);
         key.extend_from_slice(rest);
         Some(hash)
@@ -260,10 +260,10 @@ impl<'a> SeriesTable<'a> {
     /// Like [`Self::next`], but appends the key to `arena`, in which the previous key starts at offset
     /// `previous`.
     #[inline]
-    pub fn next_into(&mut self, arena: &mut Vec<u8>, before: usize) -> Option<u64> {
-        let (hash, shared, rest) = self.take()?;
+    pub fn next_into(&mut self, arena: &mut Vec<u8>, previous: usize) -> Option<u64> {
+        let (hash, shared, rest) = self.next_entry()?;
         arena.reserve(shared + rest.len());
-        arena.extend_from_within(before..before + shared);
+        arena.extend_from_within(previous..previous + shared);
         arena.extend_from_slice(rest);
         Some(hash)
     }
@@ -271,7 +271,7 @@ impl<'a> SeriesTable<'a> {
     /// Returns the next series' hash, the length of the prefix shared with the previous key, and the key's
     /// suffix.
     #[inline(always)]
-    pub fn take(&mut self) -> Option<(u64, usize, &'a [u8])> {
+    pub fn next_entry(&mut self) -> Option<(u64, usize, &'a [u8])> {
         let (hash, rest) = self.rest.split_first_chunk::<8>()?;
         let mut rest = rest;
         let [shared, length] = take_varints(&mut rest)?;
@@ -290,7 +290,7 @@ fn with_time((min, max): (i64, i64), timestamp: i64) -> (i64, i64) {
 
 /// The state from the previous row that the next row is delta-encoded against.
 #[derive(Debug, Clone, Copy, Default)]
-struct RowStart {
+struct RowBase {
     /// The previous row's series position plus one.
     series: u32,
     timestamp: i64,
@@ -299,13 +299,13 @@ struct RowStart {
 /// Decodes the first row of `bytes` and returns it with the remaining bytes. Returns `None` if the row is
 /// truncated or malformed.
 #[inline(always)]
-fn take_row<'a>(mut bytes: &'a [u8], before: &mut RowStart) -> Option<(RowRef<'a>, &'a [u8])> {
-    let [step, shape, time_step, length] = take_varints(&mut bytes)?;
-    let series = u32::try_from(i64::from(before.series).checked_add(unzigzag(step))?).ok()?;
+fn take_row<'a>(mut bytes: &'a [u8], previous: &mut RowBase) -> Option<(RowRef<'a>, &'a [u8])> {
+    let [series_delta, shape, time_delta, length] = take_varints(&mut bytes)?;
+    let series = u32::try_from(i64::from(previous.series).checked_add(unzigzag(series_delta))?).ok()?;
     let shape = u32::try_from(shape).ok()?;
-    let timestamp = before.timestamp.wrapping_add(unzigzag(time_step));
+    let timestamp = previous.timestamp.wrapping_add(unzigzag(time_delta));
     let (values, rest) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
-    *before = RowStart { series: series.wrapping_add(1), timestamp };
+    *previous = RowBase { series: series.wrapping_add(1), timestamp };
     Some((RowRef { series, shape, timestamp, values }, rest))
 }
 
@@ -313,7 +313,7 @@ fn take_row<'a>(mut bytes: &'a [u8], before: &mut RowStart) -> Option<(RowRef<'a
 #[derive(Debug, Clone)]
 pub struct Rows<'a> {
     rest: &'a [u8],
-    before: RowStart,
+    previous: RowBase,
 }
 
 impl<'a> Iterator for Rows<'a> {
@@ -321,7 +321,7 @@ impl<'a> Iterator for Rows<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<RowRef<'a>> {
-        let (row, rest) = take_row(self.rest, &mut self.before)?;
+        let (row, rest) = take_row(self.rest, &mut self.previous)?;
         self.rest = rest;
         Some(row)
     }
@@ -353,7 +353,7 @@ impl<'a> ShapeRef<'a> {
 }
 
 /// Returns the HLC timestamp and row count of an encoded batch, reading only its header.
-pub fn outline(batch: &[u8]) -> Option<(u64, u64)> {
+pub fn peek_header(batch: &[u8]) -> Option<(u64, u64)> {
     Header::read(batch).ok().map(|header| (le_u64(batch, 8), u64::from(header.rows)))
 }
 
@@ -448,8 +448,8 @@ fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
 
 /// Validates the shape at offset `at` and returns the offset of the next one.
 fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError> {
-    let short = BatchError("shape");
-    let u16_at = |at: usize| (at + 2 <= end).then(|| le_u16(bytes, at) as usize).ok_or(short.clone());
+    let truncated = BatchError("shape");
+    let u16_at = |at: usize| (at + 2 <= end).then(|| le_u16(bytes, at) as usize).ok_or(truncated.clone());
     let mut at = at + 2 + u16_at(at)?;
     let fields = u16_at(at)?;
     at += 2;
@@ -459,7 +459,7 @@ fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError>
         }
         at += 3 + u16_at(at + 1)?;
     }
-    if at > end { Err(short) } else { Ok(at) }
+    if at > end { Err(truncated) } else { Ok(at) }
 }
 
 /// Returns the encoded size of a row's values if it is fixed for this shape.

@@ -23,7 +23,7 @@ fn sample() -> Batch {
 }
 
 #[test]
-fn a_batch_reads_back_as_it_was_built() {
+fn batch_round_trips() {
     let batch = Batch::from_bytes(sample().into_bytes()).expect("valid");
     assert_eq!(batch.version(), (7, 1));
     let mut key = Vec::new();
@@ -39,18 +39,18 @@ fn a_batch_reads_back_as_it_was_built() {
 }
 
 #[test]
-fn keys_longer_than_an_index_takes_are_refused() {
-    for (length, is_taken) in [(KEY_BYTES_MAX, true), (KEY_BYTES_MAX + 1, false)] {
+fn keys_over_the_index_limit_are_rejected() {
+    for (length, is_accepted) in [(KEY_BYTES_MAX, true), (KEY_BYTES_MAX + 1, false)] {
         let mut builder = BatchBuilder::new();
         let key = vec![b'k'; length];
         builder.add_series(series_key::hash(&key), &key);
         let batch = builder.finish(1, 1);
-        assert_eq!(Batch::from_bytes(batch.into_bytes()).is_ok(), is_taken, "{length}");
+        assert_eq!(Batch::from_bytes(batch.into_bytes()).is_ok(), is_accepted, "{length}");
     }
 }
 
 #[test]
-fn a_truncated_batch_is_refused_at_every_length() {
+fn truncated_batch_is_rejected_at_every_length() {
     let bytes = sample().into_bytes();
     for length in 0..bytes.len() {
         assert!(Batch::from_bytes(bytes[..length].to_vec()).is_err(), "{length}");
@@ -60,7 +60,7 @@ fn a_truncated_batch_is_refused_at_every_length() {
 proptest! {
     /// Series and timestamps may be in any order.
     #[test]
-    fn series_and_rows_read_back(
+    fn series_and_rows_round_trip(
         keys in prop::collection::vec("[ab]{1,3}(,[ab]=[ab]{1,12}){0,3}", 1..20),
         rows in prop::collection::vec((0usize..20, any::<i64>(), any::<i64>()), 0..60),
     ) {
@@ -77,7 +77,7 @@ proptest! {
         }
         let batch = builder.finish(1, 2);
         let batch = Batch::from_bytes(batch.into_bytes()).expect("valid");
-        let table = batch.series().whole();
+        let table = batch.series().decode_all();
         for (position, key) in keys.iter().enumerate() {
             let want = (series_key::hash(key.as_bytes()), key.as_bytes());
             prop_assert_eq!(table.get(position as u32), want);
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_bytes_never_panic(at in 0usize..200, byte: u8) {
+    fn mutated_bytes_never_panic(at in 0usize..200, byte: u8) {
         let mut bytes = sample().into_bytes();
         let at = at % bytes.len();
         bytes[at] = byte;

@@ -4,17 +4,17 @@
 //! validates that every column of a chunk has one value per row.
 
 use super::request::*;
-use crate::model::binary::{Coded, Malformed, take_byte};
+use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 use crate::model::column_binary::{put_numbers, take_numbers};
 use crate::model::{Column, FieldType, ShardRef, Window};
-use crate::{coded_enum, coded_struct};
+use crate::{binary_enum, binary_struct};
 
 /// Expressions nested deeper than this are rejected as malformed. The limit for statements is lower.
 const EXPR_DEPTH_MAX: u32 = 256;
 
-coded_struct!(Window { every, offset });
-coded_struct!(ShardRef { shard, group });
-coded_struct!(ScanRequest {
+binary_struct!(Window { every, offset });
+binary_struct!(ShardRef { shard, group });
+binary_struct!(ScanRequest {
     shards,
     measurement,
     time,
@@ -27,12 +27,12 @@ coded_struct!(ScanRequest {
     budget_bytes,
     series_max
 });
-coded_struct!(CatalogRequest { shards, measurements, time, series, what, limit, budget_bytes });
-coded_struct!(ScanGroup { values });
-coded_struct!(MeasurementSchema { measurement, fields, tag_keys });
-coded_struct!(ScanCost { shards, series, cached_values, files, blocks, block_bytes });
-coded_enum!(PartialKind { 0 => Count, 1 => Sum, 2 => Min, 3 => Max, 4 => First, 5 => Last });
-coded_enum!(BinaryOp {
+binary_struct!(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
+binary_struct!(ScanGroup { values });
+binary_struct!(MeasurementSchema { measurement, fields, tag_keys });
+binary_struct!(ScanCost { shards, series, cached_values, files, blocks, block_bytes });
+binary_enum!(PartialKind { 0 => Count, 1 => Sum, 2 => Min, 3 => Max, 4 => First, 5 => Last });
+binary_enum!(BinaryOp {
     0 => Or,
     1 => And,
     2 => Equal,
@@ -51,7 +51,7 @@ coded_enum!(BinaryOp {
     15 => BitXor,
 });
 
-impl Coded for ScanColumn {
+impl BinaryCodec for ScanColumn {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Field { name, as_type, cast } => {
@@ -70,17 +70,17 @@ impl Coded for ScanColumn {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
             0 => Self::Field {
-                name: Coded::take(bytes)?,
-                as_type: Coded::take(bytes)?,
-                cast: Coded::take(bytes)?,
+                name: BinaryCodec::take(bytes)?,
+                as_type: BinaryCodec::take(bytes)?,
+                cast: BinaryCodec::take(bytes)?,
             },
-            1 => Self::Tag { name: Coded::take(bytes)? },
+            1 => Self::Tag { name: BinaryCodec::take(bytes)? },
             _ => return Err(Malformed("scan column")),
         })
     }
 }
 
-impl Coded for PartialCall {
+impl BinaryCodec for PartialCall {
     fn put(&self, out: &mut Vec<u8>) {
         (self.column as u64).put(out);
         self.kind.put(out);
@@ -88,14 +88,14 @@ impl Coded for PartialCall {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let column = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("aggregate column index"))?;
-        Ok(Self { column, kind: Coded::take(bytes)? })
+        Ok(Self { column, kind: BinaryCodec::take(bytes)? })
     }
 }
 
-impl Coded for ScanOutput {
+impl BinaryCodec for ScanOutput {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Rows { limit, ahead } => {
+            Self::Rows { limit, lookahead: ahead } => {
                 out.push(0);
                 limit.put(out);
                 ahead.put(out);
@@ -110,14 +110,14 @@ impl Coded for ScanOutput {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            0 => Self::Rows { limit: Coded::take(bytes)?, ahead: Coded::take(bytes)? },
-            1 => Self::Partials { window: Coded::take(bytes)?, calls: Coded::take(bytes)? },
+            0 => Self::Rows { limit: BinaryCodec::take(bytes)?, lookahead: BinaryCodec::take(bytes)? },
+            1 => Self::Partials { window: BinaryCodec::take(bytes)?, calls: BinaryCodec::take(bytes)? },
             _ => return Err(Malformed("scan output")),
         })
     }
 }
 
-impl Coded for CatalogKind {
+impl BinaryCodec for SchemaQueryKind {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Measurements => out.push(0),
@@ -128,7 +128,7 @@ impl Coded for CatalogKind {
                 keys.put(out);
             }
             Self::Cost => out.push(4),
-            Self::FirstSeries { order, rows } => {
+            Self::TopSeries { order, rows } => {
                 out.push(5);
                 order.put(out);
                 rows.put(out);
@@ -141,15 +141,15 @@ impl Coded for CatalogKind {
             0 => Self::Measurements,
             1 => Self::Schema,
             2 => Self::Series,
-            3 => Self::TagValues { keys: Coded::take(bytes)? },
+            3 => Self::TagValues { keys: BinaryCodec::take(bytes)? },
             4 => Self::Cost,
-            5 => Self::FirstSeries { order: Coded::take(bytes)?, rows: Coded::take(bytes)? },
+            5 => Self::TopSeries { order: BinaryCodec::take(bytes)?, rows: BinaryCodec::take(bytes)? },
             _ => return Err(Malformed("schema query kind")),
         })
     }
 }
 
-impl Coded for SeriesOrder {
+impl BinaryCodec for SeriesOrder {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Tags => out.push(0),
@@ -163,13 +163,13 @@ impl Coded for SeriesOrder {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
             0 => Self::Tags,
-            1 => Self::TagSets(Coded::take(bytes)?),
+            1 => Self::TagSets(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("series order")),
         })
     }
 }
 
-impl Coded for CatalogReply {
+impl BinaryCodec for SchemaQueryReply {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Measurements(names) => {
@@ -197,17 +197,17 @@ impl Coded for CatalogReply {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         Ok(match take_byte(bytes)? {
-            0 => Self::Measurements(Coded::take(bytes)?),
-            1 => Self::Schema(Coded::take(bytes)?),
-            2 => Self::Series(Coded::take(bytes)?),
-            3 => Self::TagValues(Coded::take(bytes)?),
-            4 => Self::Cost(Coded::take(bytes)?),
+            0 => Self::Measurements(BinaryCodec::take(bytes)?),
+            1 => Self::Schema(BinaryCodec::take(bytes)?),
+            2 => Self::Series(BinaryCodec::take(bytes)?),
+            3 => Self::TagValues(BinaryCodec::take(bytes)?),
+            4 => Self::Cost(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("schema query reply")),
         })
     }
 }
 
-impl Coded for Expr {
+impl BinaryCodec for Expr {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Field(name) => {
@@ -252,23 +252,23 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
     if depth > EXPR_DEPTH_MAX {
         return Err(Malformed("expression too deep"));
     }
-    let below = |bytes: &mut &[u8]| take_expr(bytes, depth + 1);
+    let take_child = |bytes: &mut &[u8]| take_expr(bytes, depth + 1);
     Ok(match take_byte(bytes)? {
-        0 => Expr::Field(Coded::take(bytes)?),
-        1 => Expr::Tag(Coded::take(bytes)?),
+        0 => Expr::Field(BinaryCodec::take(bytes)?),
+        1 => Expr::Tag(BinaryCodec::take(bytes)?),
         2 => Expr::Time,
-        3 => Expr::Literal(Coded::take(bytes)?),
+        3 => Expr::Literal(BinaryCodec::take(bytes)?),
         4 => {
-            let op = Coded::take(bytes)?;
-            Expr::Binary { op, left: Box::new(below(bytes)?), right: Box::new(below(bytes)?) }
+            let op = BinaryCodec::take(bytes)?;
+            Expr::Binary { op, left: Box::new(take_child(bytes)?), right: Box::new(take_child(bytes)?) }
         }
         5 => {
-            let left = Box::new(below(bytes)?);
-            Expr::Matches { left, pattern: Coded::take(bytes)?, negated: Coded::take(bytes)? }
+            let left = Box::new(take_child(bytes)?);
+            Expr::Matches { left, pattern: BinaryCodec::take(bytes)?, negated: BinaryCodec::take(bytes)? }
         }
         6 => {
-            let (name, count) = (Coded::take(bytes)?, u64::take(bytes)?);
-            Expr::Call { name, arguments: (0..count).map(|_| below(bytes)).collect::<Result<_, _>>()? }
+            let (name, count) = (BinaryCodec::take(bytes)?, u64::take(bytes)?);
+            Expr::Call { name, arguments: (0..count).map(|_| take_child(bytes)).collect::<Result<_, _>>()? }
         }
         _ => return Err(Malformed("expression")),
     })
@@ -278,7 +278,7 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
 /// - `Rows`: 0, group, row count, times, columns, series keys, and each row's index into the keys (omitted if
 ///   there is exactly one key).
 /// - `Partials`: 1, group, window count, window starts, columns.
-impl Coded for ScanChunk {
+impl BinaryCodec for ScanChunk {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Rows { group, times, columns, series, series_keys } => {
@@ -311,16 +311,16 @@ impl Coded for ScanChunk {
                     1 => vec![0; rows],
                     _ => take_numbers(bytes, rows)?,
                 };
-                let is_whole = columns.iter().all(|column| column.len() == rows)
+                let is_consistent = columns.iter().all(|column| column.len() == rows)
                     && series.iter().all(|at| (*at as usize) < series_keys.len());
                 let chunk = Self::Rows { group, times, columns, series, series_keys };
-                if is_whole { Ok(chunk) } else { Err(Malformed("row chunk")) }
+                if is_consistent { Ok(chunk) } else { Err(Malformed("row chunk")) }
             }
             1 => {
                 let partials = Vec::<PartialColumn>::take(bytes)?;
-                let is_whole = partials.iter().all(|partial| partial.values.len() == rows);
+                let is_consistent = partials.iter().all(|partial| partial.values.len() == rows);
                 let chunk = Self::Partials { group, windows: times, partials };
-                if is_whole { Ok(chunk) } else { Err(Malformed("partial aggregate chunk")) }
+                if is_consistent { Ok(chunk) } else { Err(Malformed("partial aggregate chunk")) }
             }
             _ => Err(Malformed("chunk")),
         }
@@ -328,7 +328,7 @@ impl Coded for ScanChunk {
 }
 
 /// Encoding: values, number of timestamps (0 if there are none), timestamps, `tied` flag.
-impl Coded for PartialColumn {
+impl BinaryCodec for PartialColumn {
     fn put(&self, out: &mut Vec<u8>) {
         self.values.put(out);
         put_times(out, &self.times);
@@ -340,7 +340,7 @@ impl Coded for PartialColumn {
         if !times.is_empty() && times.len() != values.len() {
             return Err(Malformed("partial aggregate timestamps"));
         }
-        Ok(Self { values, times, tied: Coded::take(bytes)? })
+        Ok(Self { values, times, tied: BinaryCodec::take(bytes)? })
     }
 }
 
@@ -357,33 +357,34 @@ fn take_times(bytes: &mut &[u8]) -> Result<Vec<i64>, Malformed> {
 impl ScanChunk {
     /// Returns whether this chunk has the shape that `request` specifies. Merging relies on all chunks having
     /// the same column types.
-    pub fn answers(&self, request: &ScanRequest) -> bool {
+    pub fn matches_request(&self, request: &ScanRequest) -> bool {
         let group = match self {
             Self::Rows { group, .. } | Self::Partials { group, .. } => group,
         };
-        let is_alike = match (self, &request.output) {
+        let columns_match = match (self, &request.output) {
             (Self::Rows { columns, .. }, ScanOutput::Rows { .. }) => {
                 columns.iter().map(Column::field_type).eq(request.columns.iter().map(ScanColumn::field_type))
             }
             (Self::Partials { partials, .. }, ScanOutput::Partials { calls, .. }) => {
                 partials.len() == calls.len()
-                    && partials.iter().zip(calls).all(|(partial, call)| partial.answers(call, request))
+                    && partials.iter().zip(calls).all(|(partial, call)| partial.matches_call(call, request))
             }
             _ => false,
         };
-        is_alike && group.values.len() == request.dimensions.len()
+        columns_match && group.values.len() == request.dimensions.len()
     }
 }
 
 impl PartialColumn {
-    fn answers(&self, call: &PartialCall, request: &ScanRequest) -> bool {
-        let of_column = request.columns.get(call.column).map(ScanColumn::field_type);
-        let (wanted, has_times) = match call.kind {
+    fn matches_call(&self, call: &PartialCall, request: &ScanRequest) -> bool {
+        let column_type = request.columns.get(call.column).map(ScanColumn::field_type);
+        let (expected_type, has_times) = match call.kind {
             PartialKind::Count => (Some(FieldType::Integer), false),
-            PartialKind::Sum => (of_column, false),
-            _ => (of_column, true),
+            PartialKind::Sum => (column_type, false),
+            _ => (column_type, true),
         };
-        Some(self.values.field_type()) == wanted && (!has_times || self.times.len() == self.values.len())
+        Some(self.values.field_type()) == expected_type
+            && (!has_times || self.times.len() == self.values.len())
     }
 }
 

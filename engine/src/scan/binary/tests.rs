@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Error;
-use crate::model::binary::{bytes_of, whole};
+use crate::model::binary::{decode_exact, encode};
 use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter, TimeRange, Value};
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
@@ -92,7 +92,7 @@ fn expr() -> impl Strategy<Value = Expr> {
         value().prop_map(Expr::Literal),
     ];
     leaf.prop_recursive(6, 40, 3, |inner| {
-        let op = (0u8..16).prop_map(|number| whole::<BinaryOp>(&[number]).expect("an operator"));
+        let op = (0u8..16).prop_map(|number| decode_exact::<BinaryOp>(&[number]).expect("an operator"));
         prop_oneof![
             (op, inner.clone(), inner.clone()).prop_map(|(op, left, right)| Expr::Binary {
                 op,
@@ -111,12 +111,12 @@ fn expr() -> impl Strategy<Value = Expr> {
 }
 
 fn output() -> impl Strategy<Value = ScanOutput> {
-    let kind = (0u8..6).prop_map(|number| whole::<PartialKind>(&[number]).expect("a kind"));
+    let kind = (0u8..6).prop_map(|number| decode_exact::<PartialKind>(&[number]).expect("a kind"));
     let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });
     let window = prop::option::of((any::<i64>(), any::<i64>()))
         .prop_map(|window| window.map(|(every, offset)| Window { every, offset }));
     prop_oneof![
-        (any::<u64>(), any::<bool>()).prop_map(|(limit, ahead)| ScanOutput::Rows { limit, ahead }),
+        (any::<u64>(), any::<bool>()).prop_map(|(limit, ahead)| ScanOutput::Rows { limit, lookahead: ahead }),
         (window, prop::collection::vec(call, 0..3))
             .prop_map(|(window, calls)| ScanOutput::Partials { window, calls }),
     ]
@@ -157,43 +157,43 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
 }
 
 #[track_caller]
-fn comes_back<T: Coded + PartialEq + std::fmt::Debug>(value: &T) {
-    let bytes = bytes_of(value);
-    assert_eq!(whole::<T>(&bytes).as_ref(), Ok(value));
+fn assert_round_trip<T: BinaryCodec + PartialEq + std::fmt::Debug>(value: &T) {
+    let bytes = encode(value);
+    assert_eq!(decode_exact::<T>(&bytes).as_ref(), Ok(value));
     for end in 0..bytes.len().min(64) {
-        assert!(whole::<T>(&bytes[..end]).is_err(), "truncated at {end}");
+        assert!(decode_exact::<T>(&bytes[..end]).is_err(), "truncated at {end}");
     }
 }
 
 proptest! {
     #[test]
-    fn chunks_come_back(chunk in prop_oneof![rows_chunk(), partials_chunk()]) {
-        comes_back(&chunk);
+    fn chunks_round_trip(chunk in prop_oneof![rows_chunk(), partials_chunk()]) {
+        assert_round_trip(&chunk);
     }
 
     #[test]
-    fn requests_come_back(request in scan_request()) {
-        comes_back(&request);
+    fn scan_requests_round_trip(request in scan_request()) {
+        assert_round_trip(&request);
     }
 
     #[test]
-    fn altered_chunks_fit_together_or_are_refused(
+    fn corrupt_chunks_are_rejected_or_consistent(
         chunk in prop_oneof![rows_chunk(), partials_chunk()],
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let mut bytes = bytes_of(&chunk);
+        let mut bytes = encode(&chunk);
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        if let Ok(chunk) = whole::<ScanChunk>(&bytes) {
-            look_at_everything(&chunk);
+        if let Ok(chunk) = decode_exact::<ScanChunk>(&bytes) {
+            assert_consistent(&chunk);
         }
     }
 }
 
 /// Accesses every row of every column, as a merge would.
-fn look_at_everything(chunk: &ScanChunk) {
+fn assert_consistent(chunk: &ScanChunk) {
     let each = |column: &Column, rows: usize| {
         let present = column.present.as_ref().map_or(rows, |bits| bits.count());
         assert_eq!((0..rows).filter(|row| column.get(*row).is_some()).count(), present);
@@ -212,25 +212,25 @@ fn look_at_everything(chunk: &ScanChunk) {
 }
 
 #[test]
-fn questions_about_what_exists_and_their_answers_come_back() {
+fn schema_queries_and_replies_round_trip() {
     for what in [
-        CatalogKind::Measurements,
-        CatalogKind::Schema,
-        CatalogKind::Series,
-        CatalogKind::TagValues { keys: vec![b"host".to_vec()] },
-        CatalogKind::Cost,
-        CatalogKind::FirstSeries { order: SeriesOrder::Tags, rows: None },
-        CatalogKind::FirstSeries {
+        SchemaQueryKind::Measurements,
+        SchemaQueryKind::Schema,
+        SchemaQueryKind::Series,
+        SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
+        SchemaQueryKind::Cost,
+        SchemaQueryKind::TopSeries { order: SeriesOrder::Tags, rows: None },
+        SchemaQueryKind::TopSeries {
             order: SeriesOrder::TagSets(vec![b"host".to_vec()]),
             rows: Some(Expr::Tag(b"host".to_vec())),
         },
     ] {
-        comes_back(&CatalogRequest {
+        assert_round_trip(&SchemaQuery {
             shards: vec![ShardRef { shard: ShardId(3), group: ShardGroupId(2) }],
             measurements: Some(vec![b"cpu".to_vec()]),
             time: TimeRange::ALL,
             series: Some(TagFilter::Constant(true)),
-            what,
+            kind: what,
             limit: 7,
             budget_bytes: 1 << 40,
         });
@@ -241,54 +241,54 @@ fn questions_about_what_exists_and_their_answers_come_back() {
         tag_keys: vec![b"host".to_vec()],
     };
     for reply in [
-        CatalogReply::Measurements(vec![b"cpu".to_vec()]),
-        CatalogReply::Schema(vec![schema]),
-        CatalogReply::Series(vec![b"cpu,host=a".to_vec()]),
-        CatalogReply::TagValues(vec![(b"cpu".to_vec(), b"host".to_vec(), b"a".to_vec())]),
-        CatalogReply::Cost(ScanCost { shards: 1, series: 2, block_bytes: 3, ..ScanCost::default() }),
+        SchemaQueryReply::Measurements(vec![b"cpu".to_vec()]),
+        SchemaQueryReply::Schema(vec![schema]),
+        SchemaQueryReply::Series(vec![b"cpu,host=a".to_vec()]),
+        SchemaQueryReply::TagValues(vec![(b"cpu".to_vec(), b"host".to_vec(), b"a".to_vec())]),
+        SchemaQueryReply::Cost(ScanCost { shards: 1, series: 2, block_bytes: 3, ..ScanCost::default() }),
     ] {
-        comes_back(&reply);
+        assert_round_trip(&reply);
     }
 }
 
 #[test]
-fn errors_come_back_with_their_facts() {
+fn errors_round_trip() {
     for error in [
         Error::Corrupted { file: "f".to_owned(), offset: 7, what: "a block".to_owned() },
         Error::Io { operation: "read".into(), path: "p".to_owned(), errno: 5 },
         Error::ReadOnly { reason: "r".to_owned() },
         Error::DiskFull { free_bytes: 9 },
         Error::Full { what: "query pool".into() },
-        Error::Limit { name: "max-select-series".into(), wanted: 6, max: 5 },
-        Error::Budget { wanted: 6, max: 5 },
+        Error::Limit { name: "max-select-series".into(), requested: 6, max: 5 },
+        Error::Budget { requested: 6, max: 5 },
         Error::Cancelled,
         Error::Closed,
         Error::Invalid("no".to_owned()),
     ] {
-        comes_back(&error);
+        assert_round_trip(&error);
     }
 }
 
 #[test]
-fn texts_beyond_their_bytes_and_expressions_without_end_are_refused() {
-    let texts = |ends: Vec<u32>| Column {
+fn bad_string_offsets_and_oversized_input_are_rejected() {
+    let strings = |ends: Vec<u32>| Column {
         data: ColumnData::String(StringColumn { ends, bytes: b"ab".to_vec() }),
         present: None,
     };
-    comes_back(&texts(vec![0, 2]));
+    assert_round_trip(&strings(vec![0, 2]));
     for ends in [vec![2, 1], vec![1, 3]] {
-        assert!(whole::<Column>(&bytes_of(&texts(ends))).is_err());
+        assert!(decode_exact::<Column>(&encode(&strings(ends))).is_err());
     }
     // Each byte starts another nested `Expr::Matches`.
-    assert_eq!(whole::<Expr>(&[5; 100_000]), Err(Malformed("expression too deep")));
+    assert_eq!(decode_exact::<Expr>(&[5; 100_000]), Err(Malformed("expression too deep")));
     assert!(
-        whole::<Column>(&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f, 0]).is_err(),
+        decode_exact::<Column>(&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f, 0]).is_err(),
         "a row count larger than the input must be rejected"
     );
 }
 
 #[test]
-fn a_chunk_of_other_columns_is_no_answer() {
+fn chunk_with_wrong_columns_does_not_match_request() {
     let request = ScanRequest {
         shards: Vec::new(),
         measurement: Vec::new(),
@@ -298,7 +298,7 @@ fn a_chunk_of_other_columns_is_no_answer() {
         columns: vec![ScanColumn::Field { name: b"v".to_vec(), as_type: FieldType::Float, cast: false }],
         dimensions: Vec::new(),
         descending: false,
-        output: ScanOutput::Rows { limit: 0, ahead: false },
+        output: ScanOutput::Rows { limit: 0, lookahead: false },
         budget_bytes: 0,
         series_max: 0,
     };
@@ -309,16 +309,18 @@ fn a_chunk_of_other_columns_is_no_answer() {
         series: vec![0],
         series_keys: vec![Vec::new()],
     };
-    assert!(rows(vec![Column::of(&Value::Float(1.0))]).answers(&request));
-    assert!(!rows(vec![Column::of(&Value::Integer(1))]).answers(&request));
-    assert!(!rows(Vec::new()).answers(&request));
+    assert!(rows(vec![Column::from_value(&Value::Float(1.0))]).matches_request(&request));
+    assert!(!rows(vec![Column::from_value(&Value::Integer(1))]).matches_request(&request));
+    assert!(!rows(Vec::new()).matches_request(&request));
     let calls = vec![PartialCall { column: 0, kind: PartialKind::Max }];
-    let folded = ScanRequest { output: ScanOutput::Partials { window: None, calls }, ..request };
+    let aggregated = ScanRequest { output: ScanOutput::Partials { window: None, calls }, ..request };
     let partial = |times| ScanChunk::Partials {
         group: ScanGroup { values: Vec::new() },
         windows: vec![0],
-        partials: vec![PartialColumn { values: Column::of(&Value::Float(1.0)), times, tied: false }],
+        partials: vec![PartialColumn { values: Column::from_value(&Value::Float(1.0)), times, tied: false }],
     };
-    assert!(partial(vec![5]).answers(&folded) && !partial(Vec::new()).answers(&folded));
-    assert!(!rows(vec![Column::of(&Value::Float(1.0))]).answers(&folded));
+    assert!(
+        partial(vec![5]).matches_request(&aggregated) && !partial(Vec::new()).matches_request(&aggregated)
+    );
+    assert!(!rows(vec![Column::from_value(&Value::Float(1.0))]).matches_request(&aggregated));
 }

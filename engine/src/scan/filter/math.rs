@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::operate::{Operand, both, map2};
+use super::operate::{Operand, map2, present_in_both};
 use crate::model::{FieldType, Value};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Function {
         })
     }
 
-    pub fn arguments(self) -> usize {
+    pub fn arity(self) -> usize {
         match self {
             Self::Atan2 | Self::Pow | Self::Log => 2,
             _ => 1,
@@ -79,12 +79,12 @@ pub(super) fn call(function: Function, arguments: Vec<Operand<'_>>, rows: usize)
     let mut arguments = arguments.into_iter();
     let Some(first) = arguments.next() else { return Operand::Absent };
     match arguments.next() {
-        None => of_one(function, first, rows),
-        Some(second) => of_two(function, &first, &second, rows).unwrap_or(Operand::Absent),
+        None => call_unary(function, first, rows),
+        Some(second) => call_binary(function, &first, &second, rows).unwrap_or(Operand::Absent),
     }
 }
 
-fn of_one(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_> {
+fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_> {
     // Rounding leaves integers unchanged, so only `abs` has any effect on them.
     if function.keeps_type() {
         match argument {
@@ -108,7 +108,7 @@ fn of_one(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_>
         }
     }
     let Some(numbers) = argument.floats() else { return Operand::Absent };
-    let each: fn(f64) -> f64 = match function {
+    let apply: fn(f64) -> f64 = match function {
         Function::Abs => f64::abs,
         Function::Floor => f64::floor,
         Function::Ceil => f64::ceil,
@@ -126,12 +126,12 @@ fn of_one(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_>
         Function::Sqrt => f64::sqrt,
         Function::Atan2 | Function::Pow | Function::Log => return Operand::Absent,
     };
-    let values = map2(&numbers, &super::operate::Side::One(()), rows, |number, ()| each(number));
-    let present = both(&argument, &Operand::Absent);
+    let values = map2(&numbers, &super::operate::Side::Scalar(()), rows, |number, ()| apply(number));
+    let present = present_in_both(&argument, &Operand::Absent);
     Operand::Float(Cow::Owned(values), present)
 }
 
-fn of_two<'a>(
+fn call_binary<'a>(
     function: Function,
     first: &Operand<'_>,
     second: &Operand<'_>,
@@ -144,5 +144,5 @@ fn of_two<'a>(
         Function::Log => map2(&a, &b, rows, |number, base| number.ln() / base.ln()),
         _ => return None,
     };
-    Some(Operand::Float(Cow::Owned(values), both(first, second)))
+    Some(Operand::Float(Cow::Owned(values), present_in_both(first, second)))
 }

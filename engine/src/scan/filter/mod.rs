@@ -55,7 +55,7 @@ pub struct SeriesProgram {
 
 /// The result of evaluating a condition with only the tags of a series.
 #[derive(Debug, Clone)]
-pub enum Verdict {
+pub enum SeriesMatch {
     /// Every row passes.
     All,
     /// No row can pass.
@@ -107,7 +107,7 @@ impl Program {
     /// Specializes the program for a series. `tag` returns a tag's unescaped value, or `None` if the series
     /// does not have the tag.
     pub fn for_series<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> SeriesProgram {
-        SeriesProgram { root: self.root.specialised(tag, self.division), division: self.division }
+        SeriesProgram { root: self.root.specialize(tag, self.division), division: self.division }
     }
 
     /// Returns the expression's type, given the types of [`Program::fields`]. Returns `None` if the result is
@@ -118,12 +118,12 @@ impl Program {
 
     /// Evaluates the program as a condition on a series' tags, to determine whether its rows must be
     /// examined.
-    pub fn verdict<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> Verdict {
+    pub fn match_series<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> SeriesMatch {
         let program = self.for_series(tag);
         match &program.root {
-            Node::Constant(Some(Value::Boolean(true))) => Verdict::All,
-            Node::Constant(_) => Verdict::None,
-            _ => Verdict::Rows(program),
+            Node::Constant(Some(Value::Boolean(true))) => SeriesMatch::All,
+            Node::Constant(_) => SeriesMatch::None,
+            _ => SeriesMatch::Rows(program),
         }
     }
 }
@@ -190,9 +190,9 @@ pub fn take_rows(column: &Column, rows: &[usize]) -> Column {
         }
     };
     let present = column.present.as_ref().map(|bits| {
-        let mut kept = Bitmap::default();
-        rows.iter().for_each(|row| kept.push(bits.get(*row)));
-        kept
+        let mut picked = Bitmap::default();
+        rows.iter().for_each(|row| picked.push(bits.get(*row)));
+        picked
     });
     Column { data, present: present.filter(|bits| bits.count() != rows.len()) }
 }
@@ -222,7 +222,7 @@ impl Node {
             },
             Expr::Call { name, arguments } => {
                 let function = math::Function::by_name(name)
-                    .filter(|function| function.arguments() == arguments.len())
+                    .filter(|function| function.arity() == arguments.len())
                     .ok_or_else(|| {
                         Error::Invalid(format!("no function {name} that takes {} arguments", arguments.len()))
                     })?;
@@ -236,40 +236,40 @@ impl Node {
     }
 
     /// Substitutes tag values, and folds every subexpression that does not depend on fields or time.
-    fn specialised<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>, division: Division) -> Self {
-        let special = match self {
+    fn specialize<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>, division: Division) -> Self {
+        let specialized = match self {
             Self::Tag(name) => {
                 return Self::Constant(Some(Value::String(tag(name).unwrap_or_default().into_owned())));
             }
             Self::Field(_) | Self::Time | Self::Constant(_) => return self.clone(),
             Self::Binary { op, left, right } => {
-                let left = Box::new(left.specialised(tag, division));
-                let right = Box::new(right.specialised(tag, division));
-                if let Some(simple) = simplified(*op, &left, &right) {
+                let left = Box::new(left.specialize(tag, division));
+                let right = Box::new(right.specialize(tag, division));
+                if let Some(simple) = simplify_logical(*op, &left, &right) {
                     return simple;
                 }
                 Self::Binary { op: *op, left, right }
             }
             Self::Matches { left, pattern, negated } => Self::Matches {
-                left: Box::new(left.specialised(tag, division)),
+                left: Box::new(left.specialize(tag, division)),
                 pattern: pattern.clone(),
                 negated: *negated,
             },
             Self::Call { function, arguments } => Self::Call {
                 function: *function,
-                arguments: arguments.iter().map(|argument| argument.specialised(tag, division)).collect(),
+                arguments: arguments.iter().map(|argument| argument.specialize(tag, division)).collect(),
             },
         };
-        let is_constant = match &special {
+        let is_constant = match &specialized {
             Self::Binary { left, right, .. } => left.is_constant() && right.is_constant(),
             Self::Matches { left, .. } => left.is_constant(),
             Self::Call { arguments, .. } => arguments.iter().all(Self::is_constant),
             _ => false,
         };
         if is_constant {
-            return Self::Constant(special.evaluate(&[0], &[], division).into_column(1).get(0));
+            return Self::Constant(specialized.evaluate(&[0], &[], division).into_column(1).get(0));
         }
-        special
+        specialized
     }
 
     fn is_constant(&self) -> bool {
@@ -277,7 +277,7 @@ impl Node {
     }
 
     /// Returns whether the node always evaluates to true or false.
-    fn is_truth(&self) -> bool {
+    fn is_boolean(&self) -> bool {
         match self {
             Self::Binary { op, .. } => is_logical(*op) || is_comparison(*op),
             Self::Matches { .. } | Self::Constant(Some(Value::Boolean(_))) => true,
@@ -293,11 +293,11 @@ impl Node {
     ) -> Operand<'a> {
         match self {
             Self::Field(at) => {
-                columns.get(*at).copied().flatten().map_or(Operand::Absent, Operand::of_column)
+                columns.get(*at).copied().flatten().map_or(Operand::Absent, Operand::from_column)
             }
             // Tags remain only if `for_series` was skipped. Treat them as missing.
             Self::Tag(_) => Operand::Constant(Cow::Owned(Value::String(Vec::new()))),
-            Self::Time => Operand::of_times(times),
+            Self::Time => Operand::from_times(times),
             Self::Constant(Some(value)) => Operand::Constant(Cow::Borrowed(value)),
             Self::Constant(None) => Operand::Absent,
             Self::Binary { op, left, right } => {
@@ -328,7 +328,7 @@ impl Node {
             (Self::Constant(Some(literal)), Self::Field(field)) => (*field, literal, mirrored(*op)),
             _ => return true,
         };
-        let Some((least, greatest)) = bounds(field) else { return true };
+        let Some((min, max)) = bounds(field) else { return true };
         let literal = match literal {
             Value::Float(value) => *value,
             // Integers beyond 2^53 may not convert to floats exactly, so they cannot rule out a block.
@@ -337,18 +337,18 @@ impl Node {
             _ => return true,
         };
         match op {
-            BinaryOp::Equal => least <= literal && literal <= greatest,
-            BinaryOp::Less => least < literal,
-            BinaryOp::LessEqual => least <= literal,
-            BinaryOp::Greater => greatest > literal,
-            BinaryOp::GreaterEqual => greatest >= literal,
+            BinaryOp::Equal => min <= literal && literal <= max,
+            BinaryOp::Less => min < literal,
+            BinaryOp::LessEqual => min <= literal,
+            BinaryOp::Greater => max > literal,
+            BinaryOp::GreaterEqual => max >= literal,
             _ => true,
         }
     }
 }
 
 /// Simplifies an `AND` or `OR` that has a constant operand.
-fn simplified(op: BinaryOp, left: &Node, right: &Node) -> Option<Node> {
+fn simplify_logical(op: BinaryOp, left: &Node, right: &Node) -> Option<Node> {
     if !is_logical(op) {
         return None;
     }
@@ -356,11 +356,11 @@ fn simplified(op: BinaryOp, left: &Node, right: &Node) -> Option<Node> {
         (Node::Constant(constant), other) | (other, Node::Constant(constant)) => (constant, other),
         _ => return None,
     };
-    let holds = matches!(constant, Some(Value::Boolean(true)));
-    match (op, holds) {
+    let is_true = matches!(constant, Some(Value::Boolean(true)));
+    match (op, is_true) {
         (BinaryOp::And, false) => Some(Node::Constant(Some(Value::Boolean(false)))),
         (BinaryOp::Or, true) => Some(Node::Constant(Some(Value::Boolean(true)))),
-        _ if other.is_truth() => Some(other.clone()),
+        _ if other.is_boolean() => Some(other.clone()),
         _ => None,
     }
 }

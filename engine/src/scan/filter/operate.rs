@@ -31,7 +31,7 @@ pub(super) enum Truth {
 }
 
 impl<'a> Operand<'a> {
-    pub fn of_column(column: &'a Column) -> Self {
+    pub fn from_column(column: &'a Column) -> Self {
         let present = column.present.as_ref().map(Cow::Borrowed);
         match &column.data {
             ColumnData::Float(values) => Self::Float(Cow::Borrowed(values), present),
@@ -42,7 +42,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    pub fn of_times(times: &'a [i64]) -> Self {
+    pub fn from_times(times: &'a [i64]) -> Self {
         Self::Integer(Cow::Borrowed(times), None)
     }
 
@@ -72,15 +72,15 @@ impl<'a> Operand<'a> {
     /// Converts the values to floats. Returns `None` if the operand is not numeric.
     pub fn floats(&self) -> Option<Side<'_, f64>> {
         Some(match self {
-            Self::Constant(value) => Side::One(match value.as_ref() {
+            Self::Constant(value) => Side::Scalar(match value.as_ref() {
                 Value::Float(value) => *value,
                 Value::Integer(value) => *value as f64,
                 Value::Unsigned(value) => *value as f64,
                 _ => return None,
             }),
-            Self::Float(values, _) => Side::Many(Cow::Borrowed(values)),
-            Self::Integer(values, _) => Side::Many(values.iter().map(|value| *value as f64).collect()),
-            Self::Unsigned(values, _) => Side::Many(values.iter().map(|value| *value as f64).collect()),
+            Self::Float(values, _) => Side::Vector(Cow::Borrowed(values)),
+            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| *value as f64).collect()),
+            Self::Unsigned(values, _) => Side::Vector(values.iter().map(|value| *value as f64).collect()),
             _ => return None,
         })
     }
@@ -88,10 +88,10 @@ impl<'a> Operand<'a> {
     fn integers(&self) -> Option<Side<'_, i64>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
-                Value::Integer(value) => Side::One(*value),
+                Value::Integer(value) => Side::Scalar(*value),
                 _ => return None,
             },
-            Self::Integer(values, _) => Side::Many(Cow::Borrowed(values)),
+            Self::Integer(values, _) => Side::Vector(Cow::Borrowed(values)),
             _ => return None,
         })
     }
@@ -99,13 +99,13 @@ impl<'a> Operand<'a> {
     /// Converts the values to unsigned integers. Negative values wrap, as in mixed arithmetic.
     fn unsigned(&self) -> Option<Side<'_, u64>> {
         Some(match self {
-            Self::Constant(value) => Side::One(match value.as_ref() {
+            Self::Constant(value) => Side::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => *value,
                 Value::Integer(value) => *value as u64,
                 _ => return None,
             }),
-            Self::Unsigned(values, _) => Side::Many(Cow::Borrowed(values)),
-            Self::Integer(values, _) => Side::Many(values.iter().map(|value| *value as u64).collect()),
+            Self::Unsigned(values, _) => Side::Vector(Cow::Borrowed(values)),
+            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| *value as u64).collect()),
             _ => return None,
         })
     }
@@ -113,13 +113,15 @@ impl<'a> Operand<'a> {
     /// Widens signed or unsigned integers to `i128`, which can represent both.
     fn wide(&self) -> Option<Side<'_, i128>> {
         Some(match self {
-            Self::Constant(value) => Side::One(match value.as_ref() {
+            Self::Constant(value) => Side::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => i128::from(*value),
                 Value::Integer(value) => i128::from(*value),
                 _ => return None,
             }),
-            Self::Unsigned(values, _) => Side::Many(values.iter().map(|value| i128::from(*value)).collect()),
-            Self::Integer(values, _) => Side::Many(values.iter().map(|value| i128::from(*value)).collect()),
+            Self::Unsigned(values, _) => {
+                Side::Vector(values.iter().map(|value| i128::from(*value)).collect())
+            }
+            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| i128::from(*value)).collect()),
             _ => return None,
         })
     }
@@ -127,10 +129,10 @@ impl<'a> Operand<'a> {
     fn booleans(&self) -> Option<Side<'_, bool>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
-                Value::Boolean(value) => Side::One(*value),
+                Value::Boolean(value) => Side::Scalar(*value),
                 _ => return None,
             },
-            Self::Boolean(values, _) => Side::Many(Cow::Borrowed(values)),
+            Self::Boolean(values, _) => Side::Vector(Cow::Borrowed(values)),
             _ => return None,
         })
     }
@@ -183,8 +185,8 @@ impl<'a> Operand<'a> {
 
 /// One operand of a binary operation: a scalar, or one value per row.
 pub(super) enum Side<'a, T: Copy> {
-    One(T),
-    Many(Cow<'a, [T]>),
+    Scalar(T),
+    Vector(Cow<'a, [T]>),
 }
 
 /// Applies `each` to every row, without expanding scalars to vectors.
@@ -196,15 +198,15 @@ pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
     each: impl Fn(A, B) -> R,
 ) -> Vec<R> {
     match (left, right) {
-        (Side::One(a), Side::One(b)) => vec![each(*a, *b); rows],
-        (Side::One(a), Side::Many(b)) => b.iter().map(|b| each(*a, *b)).collect(),
-        (Side::Many(a), Side::One(b)) => a.iter().map(|a| each(*a, *b)).collect(),
-        (Side::Many(a), Side::Many(b)) => a.iter().zip(b.iter()).map(|(a, b)| each(*a, *b)).collect(),
+        (Side::Scalar(a), Side::Scalar(b)) => vec![each(*a, *b); rows],
+        (Side::Scalar(a), Side::Vector(b)) => b.iter().map(|b| each(*a, *b)).collect(),
+        (Side::Vector(a), Side::Scalar(b)) => a.iter().map(|a| each(*a, *b)).collect(),
+        (Side::Vector(a), Side::Vector(b)) => a.iter().zip(b.iter()).map(|(a, b)| each(*a, *b)).collect(),
     }
 }
 
 /// Returns the rows in which both operands have a value.
-pub(super) fn both<'a>(left: &Operand<'_>, right: &Operand<'_>) -> Presence<'a> {
+pub(super) fn present_in_both<'a>(left: &Operand<'_>, right: &Operand<'_>) -> Presence<'a> {
     match (left.presence(), right.presence()) {
         (None, None) => None,
         (Some(one), None) | (None, Some(one)) => Some(Cow::Owned(one.clone())),
@@ -235,7 +237,7 @@ pub(super) fn binary<'a>(
     }
     if is_comparison(op) {
         let mut values = compare(op, &left, &right, rows).unwrap_or_else(|| vec![false; rows]);
-        clear_absent(&mut values, both(&left, &right).as_deref());
+        clear_absent(&mut values, present_in_both(&left, &right).as_deref());
         return Operand::Boolean(Cow::Owned(values), None);
     }
     arithmetic(op, &left, &right, rows, division)
@@ -270,11 +272,11 @@ fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -
     use FieldType::*;
     Some(match (left.field_type()?, right.field_type()?) {
         (Float, Float | Integer | Unsigned) | (Integer | Unsigned, Float) => {
-            ordered(op, &left.floats()?, &right.floats()?, rows)
+            compare_ordered(op, &left.floats()?, &right.floats()?, rows)
         }
-        (Integer, Integer) => ordered(op, &left.integers()?, &right.integers()?, rows),
-        (Unsigned, Unsigned) => ordered(op, &left.unsigned()?, &right.unsigned()?, rows),
-        (Integer, Unsigned) | (Unsigned, Integer) => ordered(op, &left.wide()?, &right.wide()?, rows),
+        (Integer, Integer) => compare_ordered(op, &left.integers()?, &right.integers()?, rows),
+        (Unsigned, Unsigned) => compare_ordered(op, &left.unsigned()?, &right.unsigned()?, rows),
+        (Integer, Unsigned) | (Unsigned, Integer) => compare_ordered(op, &left.wide()?, &right.wide()?, rows),
         (Boolean, Boolean) => match op {
             BinaryOp::Equal => map2(&left.booleans()?, &right.booleans()?, rows, |a, b| a == b),
             BinaryOp::NotEqual => map2(&left.booleans()?, &right.booleans()?, rows, |a, b| a != b),
@@ -290,7 +292,7 @@ fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -
     })
 }
 
-fn ordered<T: Copy + PartialOrd>(
+fn compare_ordered<T: Copy + PartialOrd>(
     op: BinaryOp,
     left: &Side<'_, T>,
     right: &Side<'_, T>,
@@ -335,7 +337,7 @@ fn arithmetic<'a>(
 ) -> Operand<'a> {
     let calculated = || {
         let field_type = type_of_arithmetic(op, left.field_type()?, right.field_type()?, division)?;
-        let present = both(left, right);
+        let present = present_in_both(left, right);
         Some(match field_type {
             FieldType::Float => {
                 let values = float_arithmetic(op, &left.floats()?, &right.floats()?, rows)?;
@@ -427,11 +429,11 @@ pub(super) fn matches<'a>(
 ) -> Operand<'a> {
     let values = match &left {
         Operand::Constant(value) => {
-            let holds = match value.as_ref() {
+            let is_match = match value.as_ref() {
                 Value::String(text) => pattern.is_match(text) != negated,
                 _ => false,
             };
-            return Operand::Constant(Cow::Owned(Value::Boolean(holds)));
+            return Operand::Constant(Cow::Owned(Value::Boolean(is_match)));
         }
         Operand::String(strings, present) => (0..rows)
             .map(|row| {

@@ -16,22 +16,22 @@ use hashbrown::HashMap;
 use super::request::{PartialCall, PartialColumn, PartialKind};
 use super::window::runs;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value, Window, kernel};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 /// Minimum number of rows for summing the floats of several windows in one interleaved loop. The CPU overlaps
 /// shorter sums by itself.
-const TOGETHER_ROWS_MIN: usize = 128;
+const INTERLEAVE_ROWS_MIN: usize = 128;
 
 /// The number of windows merged between yield checks, and the approximate cost in nanoseconds of each window
 /// and each value in it.
-const MERGED_AT_ONCE: usize = 512;
+const MERGE_STEP_WINDOWS: usize = 512;
 const MERGE_NS: u64 = 30;
 
 /// The partial aggregates of one tag set.
 pub struct PartialTable {
     window: Option<Window>,
     /// The start time reported for the single window of a query without windows.
-    unwindowed: i64,
+    range_start: i64,
     calls: Vec<PartialCall>,
     states: Vec<State>,
     /// The start time of each slot's window, in order of arrival.
@@ -47,11 +47,11 @@ enum State {
     SumFloat(Totals<f64>),
     SumInteger(Totals<i64>),
     SumUnsigned(Totals<u64>),
-    Float(Selected<f64>),
-    Integer(Selected<i64>),
-    Unsigned(Selected<u64>),
-    Boolean(Selected<bool>),
-    String(Selected<Vec<u8>>),
+    Float(SelectorState<f64>),
+    Integer(SelectorState<i64>),
+    Unsigned(SelectorState<u64>),
+    Boolean(SelectorState<bool>),
+    String(SelectorState<Vec<u8>>),
     /// The sum of a non-numeric type, which never has a value.
     Never(FieldType),
 }
@@ -62,7 +62,7 @@ struct Totals<T> {
 }
 
 /// The values chosen by a selector, and their timestamps.
-struct Selected<T> {
+struct SelectorState<T> {
     kind: PartialKind,
     values: Vec<T>,
     times: Vec<i64>,
@@ -73,11 +73,11 @@ struct Selected<T> {
 
 impl PartialTable {
     /// Creates an empty table. `types` holds the column types, indexed by [`PartialCall::column`].
-    pub fn new(window: Option<Window>, unwindowed: i64, calls: &[PartialCall], types: &[FieldType]) -> Self {
+    pub fn new(window: Option<Window>, range_start: i64, calls: &[PartialCall], types: &[FieldType]) -> Self {
         let states = calls.iter().map(|call| State::new(call.kind, types[call.column])).collect();
         Self {
             window,
-            unwindowed,
+            range_start,
             calls: calls.to_vec(),
             states,
             starts: Vec::new(),
@@ -97,13 +97,13 @@ impl PartialTable {
     }
 
     /// Aggregates rows of one series, which must be in ascending time order.
-    pub fn fold_rows(&mut self, times: &[i64], columns: &[Column]) {
-        let mut runs = runs(self.window, self.unwindowed, times);
+    pub fn add_rows(&mut self, times: &[i64], columns: &[Column]) {
+        let mut runs = runs(self.window, self.range_start, times);
         loop {
-            let mut slots = [0; kernel::TOGETHER];
-            let mut rows: [Range<usize>; kernel::TOGETHER] = Default::default();
+            let mut slots = [0; kernel::INTERLEAVED_RANGES];
+            let mut rows: [Range<usize>; kernel::INTERLEAVED_RANGES] = Default::default();
             let mut count = 0;
-            for run in runs.by_ref().take(kernel::TOGETHER) {
+            for run in runs.by_ref().take(kernel::INTERLEAVED_RANGES) {
                 (slots[count], rows[count]) = (self.slot(run.start), run.rows);
                 count += 1;
             }
@@ -111,14 +111,14 @@ impl PartialTable {
                 return;
             }
             for (state, call) in self.states.iter_mut().zip(&self.calls) {
-                state.fold_runs(&slots[..count], times, &columns[call.column], &rows);
+                state.add_runs(&slots[..count], times, &columns[call.column], &rows);
             }
         }
     }
 
     /// Aggregates rows for a single call. All rows must be within the window of `slot`.
-    pub fn fold_call(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
-        self.states[call].fold(slot, times, column, 0..times.len());
+    pub fn add_call_rows(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
+        self.states[call].add_rows(slot, times, column, 0..times.len());
     }
 
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
@@ -151,12 +151,12 @@ impl PartialTable {
     /// column's.
     pub fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
         match (&mut self.states[call], sum) {
-            (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |held| held + sum),
+            (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |current| current + sum),
             (State::SumInteger(totals), Value::Integer(sum)) => {
-                totals.add(slot, |held| held.wrapping_add(*sum))
+                totals.add(slot, |current| current.wrapping_add(*sum))
             }
             (State::SumUnsigned(totals), Value::Unsigned(sum)) => {
-                totals.add(slot, |held| held.wrapping_add(*sum));
+                totals.add(slot, |current| current.wrapping_add(*sum));
             }
             _ => {}
         }
@@ -165,11 +165,11 @@ impl PartialTable {
     /// Offers one value to a selector call.
     pub fn offer(&mut self, slot: usize, call: usize, time: i64, value: &Value) {
         match (&mut self.states[call], value) {
-            (State::Float(held), Value::Float(value)) => held.offer(slot, time, *value),
-            (State::Integer(held), Value::Integer(value)) => held.offer(slot, time, *value),
-            (State::Unsigned(held), Value::Unsigned(value)) => held.offer(slot, time, *value),
-            (State::Boolean(held), Value::Boolean(value)) => held.offer(slot, time, *value),
-            (State::String(held), Value::String(value)) => held.offer_string(slot, time, value),
+            (State::Float(current), Value::Float(value)) => current.offer(slot, time, *value),
+            (State::Integer(current), Value::Integer(value)) => current.offer(slot, time, *value),
+            (State::Unsigned(current), Value::Unsigned(value)) => current.offer(slot, time, *value),
+            (State::Boolean(current), Value::Boolean(value)) => current.offer(slot, time, *value),
+            (State::String(current), Value::String(value)) => current.offer_string(slot, time, value),
             _ => {}
         }
     }
@@ -178,11 +178,19 @@ impl PartialTable {
     /// with these statistics need not be read.
     pub fn could_win(&self, slot: usize, call: usize, value: &Value, earliest: i64, latest: i64) -> bool {
         match (&self.states[call], value) {
-            (State::Float(held), Value::Float(value)) => held.could_win(slot, value, earliest, latest),
-            (State::Integer(held), Value::Integer(value)) => held.could_win(slot, value, earliest, latest),
-            (State::Unsigned(held), Value::Unsigned(value)) => held.could_win(slot, value, earliest, latest),
-            (State::Boolean(held), Value::Boolean(value)) => held.could_win(slot, value, earliest, latest),
-            (State::String(held), Value::String(value)) => held.could_win(slot, value, earliest, latest),
+            (State::Float(current), Value::Float(value)) => current.could_win(slot, value, earliest, latest),
+            (State::Integer(current), Value::Integer(value)) => {
+                current.could_win(slot, value, earliest, latest)
+            }
+            (State::Unsigned(current), Value::Unsigned(value)) => {
+                current.could_win(slot, value, earliest, latest)
+            }
+            (State::Boolean(current), Value::Boolean(value)) => {
+                current.could_win(slot, value, earliest, latest)
+            }
+            (State::String(current), Value::String(value)) => {
+                current.could_win(slot, value, earliest, latest)
+            }
             _ => false,
         }
     }
@@ -191,11 +199,11 @@ impl PartialTable {
     /// Always true for other calls.
     pub fn could_win_at(&self, slot: usize, call: usize, earliest: i64, latest: i64) -> bool {
         match &self.states[call] {
-            State::Float(held) => held.could_win_at(slot, earliest, latest),
-            State::Integer(held) => held.could_win_at(slot, earliest, latest),
-            State::Unsigned(held) => held.could_win_at(slot, earliest, latest),
-            State::Boolean(held) => held.could_win_at(slot, earliest, latest),
-            State::String(held) => held.could_win_at(slot, earliest, latest),
+            State::Float(current) => current.could_win_at(slot, earliest, latest),
+            State::Integer(current) => current.could_win_at(slot, earliest, latest),
+            State::Unsigned(current) => current.could_win_at(slot, earliest, latest),
+            State::Boolean(current) => current.could_win_at(slot, earliest, latest),
+            State::String(current) => current.could_win_at(slot, earliest, latest),
             _ => true,
         }
     }
@@ -213,7 +221,7 @@ impl PartialTable {
             for (state, partial) in self.states.iter_mut().zip(partials) {
                 state.merge(slot, partial, from);
                 if partial.tied && partial.times.get(from).copied() == state.selected_time(slot) {
-                    state.tie(slot);
+                    state.mark_tied(slot);
                 }
             }
         }
@@ -242,24 +250,24 @@ pub async fn merge_partials(
     kinds: &[PartialKind],
     descending: bool,
     parts: &[(&[i64], &[PartialColumn])],
-    pace: &Pace,
+    pace: &YieldBudget,
 ) -> (Vec<i64>, Vec<PartialColumn>) {
-    let Some((_, model)) = parts.first() else { return (Vec::new(), Vec::new()) };
+    let Some((_, template)) = parts.first() else { return (Vec::new(), Vec::new()) };
     if let [(windows, partials)] = parts {
         return (windows.to_vec(), partials.to_vec());
     }
-    let types: Vec<FieldType> = model.iter().map(|partial| partial.values.field_type()).collect();
+    let types: Vec<FieldType> = template.iter().map(|partial| partial.values.field_type()).collect();
     let calls: Vec<PartialCall> =
         kinds.iter().enumerate().map(|(column, kind)| PartialCall { column, kind: *kind }).collect();
     // The window length is irrelevant here because the window starts are already known.
     let mut table = PartialTable::new(None, 0, &calls, &types);
     table.reserve(parts.iter().map(|(windows, _)| windows.len()).max().unwrap_or(0));
     for (windows, partials) in parts {
-        for from in (0..windows.len()).step_by(MERGED_AT_ONCE) {
-            let part = from..windows.len().min(from + MERGED_AT_ONCE);
+        for from in (0..windows.len()).step_by(MERGE_STEP_WINDOWS) {
+            let part = from..windows.len().min(from + MERGE_STEP_WINDOWS);
             let values = part.len() * (1 + kinds.len());
             table.merge(windows, partials, part);
-            pace.spent(MERGE_NS * values as u64).await;
+            pace.consume(MERGE_NS * values as u64).await;
         }
     }
     table.finish(descending)
@@ -273,11 +281,11 @@ impl State {
             (PartialKind::Sum, FieldType::Integer) => Self::SumInteger(Totals::new()),
             (PartialKind::Sum, FieldType::Unsigned) => Self::SumUnsigned(Totals::new()),
             (PartialKind::Sum, other) => Self::Never(other),
-            (_, FieldType::Float) => Self::Float(Selected::new(kind)),
-            (_, FieldType::Integer) => Self::Integer(Selected::new(kind)),
-            (_, FieldType::Unsigned) => Self::Unsigned(Selected::new(kind)),
-            (_, FieldType::Boolean) => Self::Boolean(Selected::new(kind)),
-            (_, FieldType::String) => Self::String(Selected::new(kind)),
+            (_, FieldType::Float) => Self::Float(SelectorState::new(kind)),
+            (_, FieldType::Integer) => Self::Integer(SelectorState::new(kind)),
+            (_, FieldType::Unsigned) => Self::Unsigned(SelectorState::new(kind)),
+            (_, FieldType::Boolean) => Self::Boolean(SelectorState::new(kind)),
+            (_, FieldType::String) => Self::String(SelectorState::new(kind)),
         }
     }
 
@@ -298,62 +306,64 @@ impl State {
     }
 
     #[inline]
-    fn fold(&mut self, slot: usize, times: &[i64], column: &Column, rows: Range<usize>) {
+    fn add_rows(&mut self, slot: usize, times: &[i64], column: &Column, rows: Range<usize>) {
         let present = column.present.as_ref();
         match (self, &column.data) {
             (Self::Count(counts), _) => counts[slot] += kernel::count_present(present, rows) as i64,
             (Self::SumFloat(totals), ColumnData::Float(values)) => {
                 if let Some(sum) = kernel::sum_floats(values, present, rows) {
-                    totals.add(slot, |held| held + sum);
+                    totals.add(slot, |current| current + sum);
                 }
             }
             (Self::SumInteger(totals), ColumnData::Integer(values)) => {
                 if let Some(sum) = kernel::sum_integers(values, present, rows) {
-                    totals.add(slot, |held| held.wrapping_add(sum));
+                    totals.add(slot, |current| current.wrapping_add(sum));
                 }
             }
             (Self::SumUnsigned(totals), ColumnData::Unsigned(values)) => {
                 if let Some(sum) = kernel::sum_unsigned(values, present, rows) {
-                    totals.add(slot, |held| held.wrapping_add(sum));
+                    totals.add(slot, |current| current.wrapping_add(sum));
                 }
             }
-            (Self::Float(held), ColumnData::Float(values)) => held.fold(slot, times, values, present, rows),
-            (Self::Integer(held), ColumnData::Integer(values)) => {
-                held.fold(slot, times, values, present, rows)
+            (Self::Float(current), ColumnData::Float(values)) => {
+                current.add_rows(slot, times, values, present, rows)
             }
-            (Self::Unsigned(held), ColumnData::Unsigned(values)) => {
-                held.fold(slot, times, values, present, rows);
+            (Self::Integer(current), ColumnData::Integer(values)) => {
+                current.add_rows(slot, times, values, present, rows)
             }
-            (Self::Boolean(held), ColumnData::Boolean(values)) => {
-                held.fold(slot, times, values, present, rows)
+            (Self::Unsigned(current), ColumnData::Unsigned(values)) => {
+                current.add_rows(slot, times, values, present, rows);
             }
-            (Self::String(held), ColumnData::String(values)) => {
-                held.fold_strings(slot, times, values, present, rows);
+            (Self::Boolean(current), ColumnData::Boolean(values)) => {
+                current.add_rows(slot, times, values, present, rows)
+            }
+            (Self::String(current), ColumnData::String(values)) => {
+                current.add_strings(slot, times, values, present, rows);
             }
             _ => {}
         }
     }
 
     /// Calls [`Self::add_rows`] for each slot and its range of rows.
-    fn fold_runs(
+    fn add_runs(
         &mut self,
         slots: &[usize],
         times: &[i64],
         column: &Column,
-        rows: &[Range<usize>; kernel::TOGETHER],
+        rows: &[Range<usize>; kernel::INTERLEAVED_RANGES],
     ) {
         if let (Self::SumFloat(totals), ColumnData::Float(values), None) =
             (&mut *self, &column.data, &column.present)
             && slots.len() > 1
-            && rows[slots.len() - 1].end - rows[0].start >= TOGETHER_ROWS_MIN
+            && rows[slots.len() - 1].end - rows[0].start >= INTERLEAVE_ROWS_MIN
         {
-            for (slot, sum) in slots.iter().zip(kernel::sums_of_floats(values, rows)) {
-                totals.add(*slot, |held| held + sum);
+            for (slot, sum) in slots.iter().zip(kernel::sum_float_ranges(values, rows)) {
+                totals.add(*slot, |current| current + sum);
             }
             return;
         }
         for (slot, rows) in slots.iter().zip(rows) {
-            self.fold(*slot, times, column, rows.clone());
+            self.add_rows(*slot, times, column, rows.clone());
         }
     }
 
@@ -367,28 +377,28 @@ impl State {
                 counts[slot] = counts[slot].wrapping_add(values[from]);
             }
             (Self::SumFloat(totals), ColumnData::Float(values), _) => {
-                totals.add(slot, |held| held + values[from]);
+                totals.add(slot, |current| current + values[from]);
             }
             (Self::SumInteger(totals), ColumnData::Integer(values), _) => {
-                totals.add(slot, |held| held.wrapping_add(values[from]));
+                totals.add(slot, |current| current.wrapping_add(values[from]));
             }
             (Self::SumUnsigned(totals), ColumnData::Unsigned(values), _) => {
-                totals.add(slot, |held| held.wrapping_add(values[from]));
+                totals.add(slot, |current| current.wrapping_add(values[from]));
             }
-            (Self::Float(held), ColumnData::Float(values), Some(time)) => {
-                held.offer(slot, time, values[from])
+            (Self::Float(current), ColumnData::Float(values), Some(time)) => {
+                current.offer(slot, time, values[from])
             }
-            (Self::Integer(held), ColumnData::Integer(values), Some(time)) => {
-                held.offer(slot, time, values[from]);
+            (Self::Integer(current), ColumnData::Integer(values), Some(time)) => {
+                current.offer(slot, time, values[from]);
             }
-            (Self::Unsigned(held), ColumnData::Unsigned(values), Some(time)) => {
-                held.offer(slot, time, values[from]);
+            (Self::Unsigned(current), ColumnData::Unsigned(values), Some(time)) => {
+                current.offer(slot, time, values[from]);
             }
-            (Self::Boolean(held), ColumnData::Boolean(values), Some(time)) => {
-                held.offer(slot, time, values[from]);
+            (Self::Boolean(current), ColumnData::Boolean(values), Some(time)) => {
+                current.offer(slot, time, values[from]);
             }
-            (Self::String(held), ColumnData::String(values), Some(time)) => {
-                held.offer_string(slot, time, values.get(from));
+            (Self::String(current), ColumnData::String(values), Some(time)) => {
+                current.offer_string(slot, time, values.get(from));
             }
             _ => {}
         }
@@ -420,7 +430,7 @@ impl State {
         }
     }
 
-    fn tie(&mut self, slot: usize) {
+    fn mark_tied(&mut self, slot: usize) {
         match self {
             Self::Float(selected) => selected.tied.set(slot, true),
             Self::Integer(selected) => selected.tied.set(slot, true),
@@ -453,16 +463,22 @@ impl State {
             Self::SumFloat(totals) => (ColumnData::Float(totals.take(order)), Vec::new()),
             Self::SumInteger(totals) => (ColumnData::Integer(totals.take(order)), Vec::new()),
             Self::SumUnsigned(totals) => (ColumnData::Unsigned(totals.take(order)), Vec::new()),
-            Self::Float(held) => (ColumnData::Float(pick(&held.values, order)), pick(&held.times, order)),
-            Self::Integer(held) => (ColumnData::Integer(pick(&held.values, order)), pick(&held.times, order)),
-            Self::Unsigned(held) => {
-                (ColumnData::Unsigned(pick(&held.values, order)), pick(&held.times, order))
+            Self::Float(current) => {
+                (ColumnData::Float(pick(&current.values, order)), pick(&current.times, order))
             }
-            Self::Boolean(held) => (ColumnData::Boolean(pick(&held.values, order)), pick(&held.times, order)),
-            Self::String(held) => {
+            Self::Integer(current) => {
+                (ColumnData::Integer(pick(&current.values, order)), pick(&current.times, order))
+            }
+            Self::Unsigned(current) => {
+                (ColumnData::Unsigned(pick(&current.values, order)), pick(&current.times, order))
+            }
+            Self::Boolean(current) => {
+                (ColumnData::Boolean(pick(&current.values, order)), pick(&current.times, order))
+            }
+            Self::String(current) => {
                 let mut strings = StringColumn::default();
-                order.iter().for_each(|slot| strings.push(&held.values[*slot]));
-                (ColumnData::String(strings), pick(&held.times, order))
+                order.iter().for_each(|slot| strings.push(&current.values[*slot]));
+                (ColumnData::String(strings), pick(&current.times, order))
             }
             Self::Never(field_type) => {
                 let values = Column::absent(*field_type, order.len());
@@ -503,7 +519,7 @@ impl<T: Copy + Default> Totals<T> {
     }
 }
 
-impl<T: PartialOrd> Selected<T> {
+impl<T: PartialOrd> SelectorState<T> {
     fn new(kind: PartialKind) -> Self {
         Self {
             kind,
@@ -554,12 +570,16 @@ impl<T: PartialOrd> Selected<T> {
         if !self.present.get(slot) {
             return true;
         }
-        let (held, held_time) = (&self.values[slot], self.times[slot]);
+        let (current, current_time) = (&self.values[slot], self.times[slot]);
         match self.kind {
-            PartialKind::Min => value < held || (value == held && earliest < held_time) || is_nan(held),
-            PartialKind::Max => value > held || (value == held && earliest < held_time) || is_nan(held),
-            PartialKind::First => earliest < held_time || (earliest == held_time && value > held),
-            PartialKind::Last => latest > held_time || (latest == held_time && value > held),
+            PartialKind::Min => {
+                value < current || (value == current && earliest < current_time) || is_nan(current)
+            }
+            PartialKind::Max => {
+                value > current || (value == current && earliest < current_time) || is_nan(current)
+            }
+            PartialKind::First => earliest < current_time || (earliest == current_time && value > current),
+            PartialKind::Last => latest > current_time || (latest == current_time && value > current),
             PartialKind::Count | PartialKind::Sum => false,
         }
     }
@@ -570,9 +590,9 @@ fn is_nan<T: PartialOrd>(value: &T) -> bool {
     value != value
 }
 
-impl<T: kernel::Scalar> Selected<T> {
+impl<T: kernel::Scalar> SelectorState<T> {
     #[inline]
-    fn fold(
+    fn add_rows(
         &mut self,
         slot: usize,
         times: &[i64],
@@ -591,8 +611,8 @@ impl<T: kernel::Scalar> Selected<T> {
             }
         }
         let row = match self.kind {
-            PartialKind::Min => kernel::least(values, present, rows),
-            PartialKind::Max => kernel::greatest(values, present, rows),
+            PartialKind::Min => kernel::argmin(values, present, rows),
+            PartialKind::Max => kernel::argmax(values, present, rows),
             PartialKind::First => kernel::first_present(present, rows),
             PartialKind::Last => kernel::last_present(present, rows),
             PartialKind::Count | PartialKind::Sum => None,
@@ -603,7 +623,7 @@ impl<T: kernel::Scalar> Selected<T> {
     }
 }
 
-impl Selected<Vec<u8>> {
+impl SelectorState<Vec<u8>> {
     fn offer_string(&mut self, slot: usize, time: i64, value: &[u8]) {
         // Most values lose on their timestamp alone, so copy the string only if it can win or tie.
         let wins_by_time = match self.kind {
@@ -616,7 +636,7 @@ impl Selected<Vec<u8>> {
         }
     }
 
-    fn fold_strings(
+    fn add_strings(
         &mut self,
         slot: usize,
         times: &[i64],
@@ -629,12 +649,12 @@ impl Selected<Vec<u8>> {
             PartialKind::First => best = kernel::first_present(present, rows),
             PartialKind::Last => best = kernel::last_present(present, rows),
             PartialKind::Min => kernel::for_each_present(present, rows, |row| {
-                if best.is_none_or(|held| values.get(row) < values.get(held)) {
+                if best.is_none_or(|current| values.get(row) < values.get(current)) {
                     best = Some(row);
                 }
             }),
             PartialKind::Max => kernel::for_each_present(present, rows, |row| {
-                if best.is_none_or(|held| values.get(row) > values.get(held)) {
+                if best.is_none_or(|current| values.get(row) > values.get(current)) {
                     best = Some(row);
                 }
             }),

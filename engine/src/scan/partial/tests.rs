@@ -25,22 +25,22 @@ type Rows = Vec<(i64, Option<i64>)>;
 
 /// Computes the expected aggregates of one window with simple loops over all rows of all series.
 fn naive(series: &[Rows], window: Window, start: i64) -> Vec<Option<(i64, Value)>> {
-    let mut there: Vec<(i64, i64)> = series
+    let mut present: Vec<(i64, i64)> = series
         .iter()
         .flatten()
         .filter(|(time, _)| window.start_of(*time) == start)
         .filter_map(|(time, value)| Some((*time, (*value)?)))
         .collect();
-    there.sort();
-    if there.is_empty() {
+    present.sort();
+    if present.is_empty() {
         return vec![None; 6];
     }
-    let least = there.iter().min_by_key(|(time, value)| (*value, *time));
-    let greatest = there.iter().max_by_key(|(time, value)| (*value, -*time));
-    let first = there.iter().min_by_key(|(time, value)| (*time, -*value));
-    let last = there.iter().max_by_key(|(time, value)| (*time, *value));
-    let sum: i64 = there.iter().map(|(_, value)| *value).sum();
-    let mut want = vec![Some((0, Value::Integer(there.len() as i64))), Some((0, Value::Integer(sum)))];
+    let least = present.iter().min_by_key(|(time, value)| (*value, *time));
+    let greatest = present.iter().max_by_key(|(time, value)| (*value, -*time));
+    let first = present.iter().min_by_key(|(time, value)| (*time, -*value));
+    let last = present.iter().max_by_key(|(time, value)| (*time, *value));
+    let sum: i64 = present.iter().map(|(_, value)| *value).sum();
+    let mut want = vec![Some((0, Value::Integer(present.len() as i64))), Some((0, Value::Integer(sum)))];
     want.extend(
         [least, greatest, first, last].map(|row| row.map(|(time, value)| (*time, Value::Integer(*value)))),
     );
@@ -65,22 +65,23 @@ fn check(series: &[Rows], window: Window, windows: &[i64], partials: &[PartialCo
         assert_eq!(got, naive(series, window, *start));
     }
     for (partial, is_first) in [(&partials[4], true), (&partials[5], false)] {
-        let shares_its_edge = |start: &i64| {
-            let is_there = |row: &&(i64, Option<i64>)| row.1.is_some() && window.start_of(row.0) == *start;
-            let times: Vec<i64> = series.iter().flatten().filter(is_there).map(|row| row.0).collect();
+        let has_tie = |start: &i64| {
+            let is_in_window =
+                |row: &&(i64, Option<i64>)| row.1.is_some() && window.start_of(row.0) == *start;
+            let times: Vec<i64> = series.iter().flatten().filter(is_in_window).map(|row| row.0).collect();
             let edge = if is_first { times.iter().min() } else { times.iter().max() };
             times.iter().filter(|time| Some(*time) == edge).count() > 1
         };
-        assert!(partial.tied || !starts.iter().any(shares_its_edge));
+        assert!(partial.tied || !starts.iter().any(has_tie));
     }
 }
 
-fn table_of(series: &[Rows], window: Window) -> PartialTable {
+fn build_table(series: &[Rows], window: Window) -> PartialTable {
     let mut table = PartialTable::new(Some(window), 0, &calls(), &[FieldType::Integer]);
     for rows in series {
         let times: Vec<i64> = rows.iter().map(|row| row.0).collect();
         let values: Vec<_> = rows.iter().map(|row| row.1.map(Value::Integer)).collect();
-        table.fold_rows(&times, &[column(FieldType::Integer, &values)]);
+        table.add_rows(&times, &[column(FieldType::Integer, &values)]);
     }
     table
 }
@@ -92,19 +93,19 @@ fn rows_strategy() -> impl Strategy<Value = Rows> {
 
 proptest! {
     #[test]
-    fn folding_and_merging_equal_plain_loops(
+    fn aggregation_and_merge_match_reference(
         series in prop::collection::vec(rows_strategy(), 0..6),
         every in 1i64..40,
         cut in 0usize..6,
     ) {
         let window = Window { every, offset: 3 };
-        let (windows, partials) = table_of(&series, window).finish(false);
+        let (windows, partials) = build_table(&series, window).finish(false);
         check(&series, window, &windows, &partials);
 
         let (left, right) = series.split_at(cut.min(series.len()));
-        let (left, right) = (table_of(left, window).finish(false), table_of(right, window).finish(true));
+        let (left, right) = (build_table(left, window).finish(false), build_table(right, window).finish(true));
         let parts: [(&[i64], &[PartialColumn]); 2] = [(&left.0, &left.1), (&right.0, &right.1)];
-        let pace = Pace::new();
+        let pace = YieldBudget::new();
         let merged = merge_partials(&KINDS, false, &parts, &pace);
         let (windows, partials) = futures_lite::future::block_on(merged);
         check(&series, window, &windows, &partials);
@@ -112,15 +113,15 @@ proptest! {
 }
 
 #[test]
-fn a_float_sum_of_negative_zero_keeps_its_sign() {
+fn float_sum_preserves_negative_zero() {
     let mut table = PartialTable::new(None, 0, &calls()[1..2], &[FieldType::Float]);
-    table.fold_rows(&[1], &[column(FieldType::Float, &[Some(Value::Float(-0.0))])]);
+    table.add_rows(&[1], &[column(FieldType::Float, &[Some(Value::Float(-0.0))])]);
     let (_, partials) = table.finish(false);
     assert!(matches!(partials[0].values.get(0), Some(Value::Float(sum)) if sum.is_sign_negative()));
 }
 
 #[test]
-fn float_sums_of_long_windows_are_those_of_each_window_alone_bit_for_bit() {
+fn interleaved_float_sums_match_per_window_sums_exactly() {
     let times: Vec<i64> = (0..1_000).collect();
     let values: Vec<f64> =
         times.iter().map(|at| (at * 7919 % 1000) as f64 / 7.0 * 1e3f64.powi((at % 5) as i32)).collect();
@@ -128,7 +129,7 @@ fn float_sums_of_long_windows_are_those_of_each_window_alone_bit_for_bit() {
     for every in [1_000, 400, 333, 90, 7] {
         let window = Window { every, offset: 60 };
         let mut table = PartialTable::new(Some(window), 0, &calls()[1..2], &[FieldType::Float]);
-        table.fold_rows(&times, std::slice::from_ref(&floats));
+        table.add_rows(&times, std::slice::from_ref(&floats));
         let (windows, partials) = table.finish(false);
         for (at, start) in windows.iter().enumerate() {
             let rows = (*start).max(0) as usize..((start + every) as usize).min(values.len());
@@ -140,11 +141,11 @@ fn float_sums_of_long_windows_are_those_of_each_window_alone_bit_for_bit() {
 }
 
 #[test]
-fn strings_have_everything_but_a_sum() {
+fn strings_support_every_aggregate_except_sum() {
     let text = |text: &str| Some(Value::String(text.as_bytes().to_vec()));
     let mut table = PartialTable::new(None, 9, &calls(), &[FieldType::String]);
-    table.fold_rows(&[1, 2, 3], &[column(FieldType::String, &[text("b"), None, text("a")])]);
-    table.fold_rows(&[1, 3], &[column(FieldType::String, &[text("a"), text("c")])]);
+    table.add_rows(&[1, 2, 3], &[column(FieldType::String, &[text("b"), None, text("a")])]);
+    table.add_rows(&[1, 3], &[column(FieldType::String, &[text("a"), text("c")])]);
     let (windows, partials) = table.finish(false);
     assert_eq!(windows, vec![9]);
     let got: Vec<_> = partials.iter().map(|partial| partial.values.get(0)).collect();
@@ -152,28 +153,28 @@ fn strings_have_everything_but_a_sum() {
 }
 
 #[test]
-fn windows_without_any_value_are_left_out_and_order_can_be_reversed() {
+fn descending_result_omits_empty_windows() {
     let window = Some(Window { every: 10, offset: 0 });
     let mut table = PartialTable::new(window, 0, &calls(), &[FieldType::Integer]);
     let values = [Some(Value::Integer(1)), None, Some(Value::Integer(2))];
-    table.fold_rows(&[5, 15, 25], &[column(FieldType::Integer, &values)]);
+    table.add_rows(&[5, 15, 25], &[column(FieldType::Integer, &values)]);
     assert_eq!(table.finish(true).0, vec![20, 0]);
 }
 
 #[test]
-fn a_shared_time_is_told_until_a_better_one_takes_its_place() {
+fn tie_is_reported_until_a_better_timestamp_arrives() {
     let calls = [PartialKind::First, PartialKind::Last].map(|kind| PartialCall { column: 0, kind });
-    let told = |series: &[(i64, i64)]| {
+    let ties = |series: &[(i64, i64)]| {
         let mut table = PartialTable::new(None, 0, &calls, &[FieldType::Integer]);
         for (time, value) in series {
-            table.fold_rows(&[*time], &[column(FieldType::Integer, &[Some(Value::Integer(*value))])]);
+            table.add_rows(&[*time], &[column(FieldType::Integer, &[Some(Value::Integer(*value))])]);
         }
         let (_, partials) = table.finish(false);
         (partials[0].tied, partials[1].tied)
     };
-    assert_eq!(told(&[(5, 1)]), (false, false));
-    assert_eq!(told(&[(5, 2), (5, 1)]), (true, true));
-    assert_eq!(told(&[(5, 1), (5, 2), (4, 1)]), (false, true));
-    assert_eq!(told(&[(5, 1), (5, 1), (6, 1), (4, 1)]), (false, false));
-    assert_eq!(told(&[(4, 1), (6, 1), (6, 3), (5, 1)]), (false, true));
+    assert_eq!(ties(&[(5, 1)]), (false, false));
+    assert_eq!(ties(&[(5, 2), (5, 1)]), (true, true));
+    assert_eq!(ties(&[(5, 1), (5, 2), (4, 1)]), (false, true));
+    assert_eq!(ties(&[(5, 1), (5, 1), (6, 1), (4, 1)]), (false, false));
+    assert_eq!(ties(&[(4, 1), (6, 1), (6, 3), (5, 1)]), (false, true));
 }

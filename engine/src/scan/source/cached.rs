@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use super::{Block, Body, First, Listed, Occurrence, Sources};
-use crate::cache::{Newest, Part};
+use super::{Block, BlockData, BlockListing, LimitHint, Occurrence, Sources};
+use crate::cache::{NewestRows, ReadSelection};
 use crate::disk::Disk;
 use crate::limits::rows_max;
 use crate::model::TimeRange;
@@ -11,8 +11,8 @@ use crate::shard::CacheView;
 
 impl<D: Disk> Sources<D> {
     /// Describes which part of a cached series to read.
-    pub(super) fn part_of_cache<'a>(&self, time: TimeRange, wanted: &'a [Vec<u8>]) -> Part<'a> {
-        Part { with_versions: self.has_versions, ..Part::of(time, Some(wanted)) }
+    pub(super) fn cache_part<'a>(&self, time: TimeRange, fields: &'a [Vec<u8>]) -> ReadSelection<'a> {
+        ReadSelection { with_versions: self.has_versions, ..ReadSelection::new(time, Some(fields)) }
     }
 
     /// Lists the cached rows of a series as one block, or as several if one would use too much memory. With a
@@ -21,57 +21,62 @@ impl<D: Disk> Sources<D> {
         &self,
         cache: &CacheView,
         Occurrence { source, position }: Occurrence,
-        wanted: &[Vec<u8>],
+        fields: &[Vec<u8>],
         time: TimeRange,
-        first: Option<First>,
-    ) -> Listed {
-        let is_much = |rows: usize| rows > rows_max(wanted.len());
-        let span = |(time_min, time_max, rows)| {
-            let body = Body::CachedRest { position };
+        hint: Option<LimitHint>,
+    ) -> BlockListing {
+        let is_too_large = |rows: usize| rows > rows_max(fields.len());
+        let lazy_block = |(time_min, time_max, rows)| {
+            let body = BlockData::CachedLazy { position };
             Block { time_min, time_max, rows, source, body }
         };
-        let (newest, oldest) = match first {
+        let (newest, oldest) = match hint {
             // The shortcut to the newest rows ignores versions, so it cannot be used here.
-            Some(First { descending: true, .. }) if self.has_versions => (None, None),
-            Some(First { rows, descending: true }) => (cache.newest(position, time, wanted, rows), None),
-            Some(First { rows, .. }) if !is_much(rows) => (None, cache.time_of_first(position, time, rows)),
+            Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
+            Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
+            Some(LimitHint { rows, .. }) if !is_too_large(rows) => {
+                (None, cache.time_of_first(position, time, rows))
+            }
             _ => (None, None),
         };
         let last = time.end.min(cache.time_range().end).saturating_sub(1);
-        let all = cache.row_count(position);
+        let row_count = cache.row_count(position);
         let (rows, rest) = match (newest, oldest) {
-            (Some(Newest { rows, older, looked_at }), _) => {
-                self.pace.spent(8 * looked_at as u64).await;
+            (Some(NewestRows { rows, older, rows_scanned: looked_at }), _) => {
+                self.pace.consume(8 * looked_at as u64).await;
                 (Some(rows), Some((older.time_min, older.time_max, older.rows)))
             }
             (_, Some(until)) if until < last => {
                 let time = TimeRange::new(time.start, until + 1);
-                let part = self.part_of_cache(time, wanted);
-                (cache.read(position, part, &self.pace).await, Some((until + 1, last, all)))
+                let part = self.cache_part(time, fields);
+                (cache.read(position, part, &self.pace).await, Some((until + 1, last, row_count)))
             }
-            _ if is_much(all) => {
-                let spans = cache.spans(position, time, wanted, &self.pace).await;
-                return Listed { blocks: spans.into_iter().map(span).collect(), ..Listed::default() };
+            _ if is_too_large(row_count) => {
+                let spans = cache.spans(position, time, fields, &self.pace).await;
+                return BlockListing {
+                    blocks: spans.into_iter().map(lazy_block).collect(),
+                    ..BlockListing::default()
+                };
             }
-            _ => (cache.read(position, self.part_of_cache(time, wanted), &self.pace).await, None),
+            _ => (cache.read(position, self.cache_part(time, fields), &self.pace).await, None),
         };
         let cells = rows.as_ref().map_or(0, |rows| rows.len() * (rows.fields.len() + 1));
-        self.pace.spent(500 + 20 * cells as u64).await;
+        self.pace.consume(500 + 20 * cells as u64).await;
         let (blocks, older) = match rest {
             // The rest is too large for one block. It is split when the cursor reaches it.
-            Some((time_min, time_max, rows)) if is_much(rows) => {
+            Some((time_min, time_max, rows)) if is_too_large(rows) => {
                 (Vec::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
             }
-            rest => (rest.into_iter().map(span).collect(), None),
+            rest => (rest.into_iter().map(lazy_block).collect(), None),
         };
-        let mut listed = Listed { blocks, older, removed: Vec::new() };
+        let mut listed = BlockListing { blocks, unlisted: older, masks: Vec::new() };
         listed.blocks.extend(rows.and_then(|rows| {
             Some(Block {
                 time_min: *rows.times.first()?,
                 time_max: *rows.times.last()?,
                 rows: rows.len(),
                 source,
-                body: Body::Cached(Rc::new(rows)),
+                body: BlockData::Cached(Rc::new(rows)),
             })
         }));
         listed.blocks.sort_unstable_by_key(|block| block.time_min);

@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use self::series::{Feed, Twin};
+use self::series::{Feed, MirrorFile};
 use super::select::matching_positions;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
@@ -25,8 +25,10 @@ use crate::index::active::SeriesPosition;
 use crate::index::tag_filter::TagMatcher;
 use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, versions};
 use crate::shard::{CacheView, ShardView};
-use crate::task::yield_budget::Pace;
-use crate::tsm::{BlockEntry, ColumnSummary, FieldId, KeySet, Statistics, TsmReader, UnlistedBlocks, Wanted};
+use crate::task::yield_budget::YieldBudget;
+use crate::tsm::{
+    BlockEntry, ColumnSelection, ColumnSummary, FieldId, KeySet, LazyBlockList, Statistics, TsmReader,
+};
 
 pub use self::series::SeriesStream;
 
@@ -47,7 +49,7 @@ pub struct FileSource<D: Disk> {
     /// `None` if the file has no tombstones.
     pub masks: Option<Masks>,
     /// Prevents the file from being removed while it is read.
-    pub held: Option<Rc<ShardFile<D>>>,
+    pub pinned: Option<Rc<ShardFile<D>>>,
 }
 
 impl<D: Disk> Clone for ShardSources<D> {
@@ -58,13 +60,13 @@ impl<D: Disk> Clone for ShardSources<D> {
 
 impl<D: Disk> Clone for FileSource<D> {
     fn clone(&self) -> Self {
-        Self { reader: self.reader.clone(), masks: self.masks.clone(), held: self.held.clone() }
+        Self { reader: self.reader.clone(), masks: self.masks.clone(), pinned: self.pinned.clone() }
     }
 }
 
 impl<D: Disk> ShardSources<D> {
     /// Creates sources from files only, which must be ordered oldest first.
-    pub fn of_files(files: Vec<FileSource<D>>) -> Self {
+    pub fn from_files(files: Vec<FileSource<D>>) -> Self {
         Self { files, cache: CacheView::new() }
     }
 
@@ -81,10 +83,10 @@ impl<D: Disk> ShardSources<D> {
                 let meta = *reader.meta();
                 let masks: Option<Masks> = (!masking.is_empty()).then(|| {
                     Rc::new(move |key: &[u8]| {
-                        masks(&masking, id, key).map(|mask| mask.in_file(&meta)).collect()
+                        masks(&masking, id, key).map(|mask| mask.for_file(&meta)).collect()
                     }) as Masks
                 });
-                files.push(FileSource { reader, masks, held: Some(file.clone()) });
+                files.push(FileSource { reader, masks, pinned: Some(file.clone()) });
             }
             shards.push(Self { files, cache: view.cache });
         }
@@ -116,30 +118,30 @@ pub struct Occurrence {
 pub struct FoundSeries {
     /// The canonical series key.
     pub key: Vec<u8>,
-    pub occurrences: Vec<Found>,
+    pub occurrences: Vec<SeriesLocation>,
 }
 
 /// The location of a series in one source.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct SeriesLocation {
     pub occurrence: Occurrence,
     /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
-    pub blocks: Option<UnlistedBlocks>,
+    pub blocks: Option<LazyBlockList>,
 }
 
 impl FoundSeries {
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> usize {
-        self.key.len() + 64 + size_of::<Found>() * self.occurrences.len() + self.blocks_bytes()
+        self.key.len() + 64 + size_of::<SeriesLocation>() * self.occurrences.len() + self.blocks_bytes()
     }
 
     /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
     pub fn blocks_bytes(&self) -> usize {
-        self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(UnlistedBlocks::bytes).sum()
+        self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(LazyBlockList::bytes).sum()
     }
 
     /// Drops the block indexes. They are looked up again when needed.
-    pub fn forget_blocks(&mut self) {
+    pub fn drop_blocks(&mut self) {
         self.occurrences.iter_mut().for_each(|found| found.blocks = None);
     }
 }
@@ -151,15 +153,15 @@ pub struct Block {
     pub time_max: i64,
     pub rows: usize,
     source: u32,
-    body: Body,
+    body: BlockData,
 }
 
 #[derive(Debug, Clone)]
-enum Body {
+enum BlockData {
     /// Cache rows that were copied when the block was listed.
     Cached(Rc<Rows>),
     /// Cache rows within the block's time range, which are copied only when the block is read.
-    CachedRest { position: SeriesPosition },
+    CachedLazy { position: SeriesPosition },
     File {
         /// The listed blocks of the occurrence. This block is at index `at`, and those before `end` will also
         /// be needed.
@@ -173,25 +175,25 @@ enum Body {
 
 /// A hint that the caller reads `rows` rows from one end of the series first, and may then stop.
 #[derive(Debug, Clone, Copy)]
-pub struct First {
+pub struct LimitHint {
     pub rows: usize,
     pub descending: bool,
 }
 
 /// The blocks of an occurrence in time order, and the deletes that apply to its source.
 #[derive(Default)]
-pub struct Listed {
+pub struct BlockListing {
     pub blocks: Vec<Block>,
     /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
     /// direction.
-    pub older: Option<TimeRange>,
-    pub removed: Vec<Mask>,
+    pub unlisted: Option<TimeRange>,
+    pub masks: Vec<Mask>,
 }
 
 /// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
 /// source does not store it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ColumnFacts {
+pub struct ColumnStats {
     pub field_type: FieldType,
     /// The number of rows that have a value.
     pub count: usize,
@@ -204,7 +206,7 @@ pub struct ColumnFacts {
 
 /// Which blocks of each series the caller expects to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
+pub enum AccessPattern {
     /// All blocks.
     Everything,
     /// Usually only the oldest blocks, or none at all.
@@ -216,13 +218,13 @@ pub enum Reads {
 const FIELD_NS: u64 = 150;
 
 /// Approximate cost in nanoseconds of listing one block.
-const LISTED_NS: u64 = 100;
+const LIST_BLOCK_NS: u64 = 100;
 
 /// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
 const COLUMN_READ_NS: u64 = 60;
 
 /// Approximate cost in nanoseconds of skipping to the newest blocks in an index page.
-const NEWEST_LISTED_NS: u64 = 2_000;
+const LIST_NEWEST_NS: u64 = 2_000;
 
 /// The files and caches that one scan reads. See the module documentation.
 pub struct Sources<D: Disk> {
@@ -230,7 +232,7 @@ pub struct Sources<D: Disk> {
     list: Vec<Source<D>>,
     /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
     has_versions: bool,
-    pub pace: Pace,
+    pub pace: YieldBudget,
 }
 
 enum Source<D: Disk> {
@@ -246,7 +248,7 @@ enum Source<D: Disk> {
 impl<D: Disk> Sources<D> {
     /// Opens the sources that may have rows of the measurement within `time`.
     pub async fn open(shards: Vec<ShardSources<D>>, measurement: &[u8], time: TimeRange) -> Result<Self> {
-        let (mut list, pace) = (Vec::new(), Pace::new());
+        let (mut list, pace) = (Vec::new(), YieldBudget::new());
         for shard in shards {
             for file in shard.files {
                 if !file.span().overlaps(&time) {
@@ -261,7 +263,7 @@ impl<D: Disk> Sources<D> {
                 for (number, name, _) in schema.columns_of(measurement) {
                     fields.entry(name.to_vec()).or_default().push(number);
                     names.insert(number, name.to_vec());
-                    pace.spent(FIELD_NS).await;
+                    pace.consume(FIELD_NS).await;
                 }
                 list.push(Source::File { file, fields, names });
             }
@@ -277,17 +279,17 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Returns a stream of the measurement's series that match the filter, in key order.
-    pub async fn series(&self, filter: Option<&TagFilter>, reads: Reads) -> Result<SeriesStream<D>> {
+    pub async fn series(&self, filter: Option<&TagFilter>, access: AccessPattern) -> Result<SeriesStream<D>> {
         let matcher = TagMatcher::optional(filter)?;
         let mut feeds: Vec<Feed<D>> = self.list.iter().map(|_| Feed::End).collect();
-        let mut twins: Vec<Vec<Twin>> = vec![Vec::new(); self.list.len()];
+        let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.list.len()];
         // The files whose keys are scanned, and their key sets.
-        let mut walked: Vec<(usize, KeySet)> = Vec::new();
-        for at in self.in_order_of(reads) {
+        let mut scanned: Vec<(usize, KeySet)> = Vec::new();
+        for at in self.access_order(access) {
             let file = match &self.list[at] {
                 Source::Cache(cache) => {
                     let sorted = cache.sorted(&self.pace).await;
-                    let positions = cache.of_measurement(&sorted, &self.measurement);
+                    let positions = cache.measurement_series(&sorted, &self.measurement);
                     feeds[at] = Feed::Cache { positions, next: 0 };
                     continue;
                 }
@@ -295,31 +297,32 @@ impl<D: Disk> Sources<D> {
             };
             let set = file.reader.key_set(&self.measurement);
             if let Some(set) = set
-                && let Some((other, other_set)) = walked.iter().find(|(_, other)| other.equals(&set))
+                && let Some((other, other_set)) = scanned.iter().find(|(_, other)| other.equals(&set))
             {
-                let twin = Twin { source: at as u32, first: set.first, walked_first: other_set.first };
-                twins[*other].push(twin);
+                let mirror =
+                    MirrorFile { source: at as u32, first: set.first, scanned_first: other_set.first };
+                mirrors[*other].push(mirror);
                 continue;
             }
             feeds[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.pace).await? {
-                None => Feed::all_of(file, &self.measurement, set),
-                Some(positions) => Feed::Chosen { positions, next: 0, keys: VecDeque::new() },
+                None => Feed::all_series(file, &self.measurement, set),
+                Some(positions) => Feed::Selected { positions, next: 0, keys: VecDeque::new() },
             };
             // Scanning the keys also finds the blocks. If all blocks are needed, scanning each file is
             // cheaper than one lookup per series, so the file gets no mirrors.
             if let Some(set) = set
-                && (reads != Reads::Everything || matches!(feeds[at], Feed::Chosen { .. }))
+                && (access != AccessPattern::Everything || matches!(feeds[at], Feed::Selected { .. }))
             {
-                walked.push((at, set));
+                scanned.push((at, set));
             }
         }
-        SeriesStream::begin(self, feeds, twins, matcher).await
+        SeriesStream::open(self, feeds, mirrors, matcher).await
     }
 
     /// Returns the source indexes, starting with the sources that will be read first.
-    fn in_order_of(&self, reads: Reads) -> Vec<usize> {
+    fn access_order(&self, access: AccessPattern) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.list.len()).collect();
-        if reads == Reads::Newest {
+        if access == AccessPattern::Newest {
             order.sort_by_key(|&at| match &self.list[at] {
                 Source::File { file, .. } => Reverse(file.span().end),
                 Source::Cache(_) => Reverse(i64::MAX),
@@ -340,32 +343,34 @@ impl<D: Disk> Sources<D> {
     /// omitted.
     pub async fn list(
         &self,
-        found: &Found,
+        found: &SeriesLocation,
         key: &[u8],
-        wanted: &[Vec<u8>],
+        field_names: &[Vec<u8>],
         time: TimeRange,
-        hint: Option<First>,
-    ) -> Result<Listed> {
+        hint: Option<LimitHint>,
+    ) -> Result<BlockListing> {
         let Occurrence { source, position } = found.occurrence;
         match &self.list[source as usize] {
-            Source::Cache(cache) => Ok(self.list_cached(cache, found.occurrence, wanted, time, hint).await),
+            Source::Cache(cache) => {
+                Ok(self.list_cached(cache, found.occurrence, field_names, time, hint).await)
+            }
             Source::File { file, .. } => {
                 let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
                 let found: Rc<[BlockEntry]> = match (&found.blocks, newest) {
                     (Some(unlisted), Some(rows)) => {
-                        let newest = file.reader.list_newest(unlisted, time, rows).await?;
-                        self.pace.spent(NEWEST_LISTED_NS).await;
+                        let newest = file.reader.list_newest_blocks(unlisted, time, rows).await?;
+                        self.pace.consume(LIST_NEWEST_NS).await;
                         older = newest.older;
                         newest.blocks.into()
                     }
                     (Some(unlisted), None) => {
-                        let blocks = file.reader.list(unlisted, time).await?;
-                        self.pace.spent(LISTED_NS * blocks.len() as u64).await;
+                        let blocks = file.reader.list_blocks(unlisted, time).await?;
+                        self.pace.consume(LIST_BLOCK_NS * blocks.len() as u64).await;
                         blocks.into()
                     }
                     (None, _) => {
-                        self.pace.spent(5_000).await;
+                        self.pace.consume(5_000).await;
                         let series = file.reader.series_at(position, time).await?;
                         series.map(|series| series.blocks.into()).unwrap_or_default()
                     }
@@ -379,7 +384,7 @@ impl<D: Disk> Sources<D> {
                         time_max: found[at].max_time,
                         rows: found[at].rows as usize,
                         source,
-                        body: Body::File {
+                        body: BlockData::File {
                             entries: found.clone(),
                             at: at as u32,
                             end: end as u32,
@@ -387,68 +392,68 @@ impl<D: Disk> Sources<D> {
                         },
                     })
                     .collect();
-                Ok(Listed { blocks, older, removed: file.masks_of(key) })
+                Ok(BlockListing { blocks, unlisted: older, masks: file.masks_of(key) })
             }
         }
     }
 
     /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
     /// `Some(None)` if the block does not have the column.
-    pub fn facts(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnFacts>> {
-        let (Body::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
+    pub fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
+        let (BlockData::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
             (&block.body, &self.list[block.source as usize])
         else {
             return None;
         };
         let entry = &entries[*at as usize];
-        let Some(numbers) = fields.get(field) else { return Some(None) };
+        let Some(ids) = fields.get(field) else { return Some(None) };
         let summaries = match summaries.get() {
             Some(summaries) => summaries,
             None => {
                 // On corruption, the caller falls back to reading the block, which reports the error.
-                let mut made = file.reader.summaries(entry).ok()?;
-                made.sort_by_key(|summary| summary.field);
-                summaries.get_or_init(|| made.into())
+                let mut decoded = file.reader.summaries(entry).ok()?;
+                decoded.sort_by_key(|summary| summary.field);
+                summaries.get_or_init(|| decoded.into())
             }
         };
-        let mut found = numbers.iter().flat_map(|number| {
+        let mut found = ids.iter().flat_map(|number| {
             let first = summaries.partition_point(|summary| summary.field < *number);
             summaries[first..].iter().take_while(move |summary| summary.field == *number)
         });
         let Some(summary) = found.next() else { return Some(None) };
         // If the field has several types in this block, the rows must be read.
-        if found.next().is_some() { None } else { Some(Some(ColumnFacts::of(summary))) }
+        if found.next().is_some() { None } else { Some(Some(ColumnStats::from_summary(summary))) }
     }
 
     /// Returns the first or last value of a column of an unread file block, provided that every row has a
     /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
     /// the column.
     pub fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
-        let Some(facts) = self.facts(block, field)? else { return Some(None) };
-        if facts.count != block.rows {
+        let Some(stats) = self.column_stats(block, field)? else { return Some(None) };
+        if stats.count != block.rows {
             return None;
         }
-        Some(Some(if is_last { facts.last } else { facts.first }?))
+        Some(Some(if is_last { stats.last } else { stats.first }?))
     }
 
     /// Returns the first or last row of a block whose rows were already copied from the cache.
-    pub fn cached_edge(&self, block: &Block, is_last: bool) -> Option<Rows> {
-        let Body::Cached(rows) = &block.body else { return None };
+    pub fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
+        let BlockData::Cached(rows) = &block.body else { return None };
         let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
-        Some(rows.part(at, at + 1))
+        Some(rows.slice(at, at + 1))
     }
 
     /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
-    pub fn edge(&self, block: &Block, wanted: &[Vec<u8>], is_last: bool) -> Option<Rows> {
-        if let Some(row) = self.cached_edge(block, is_last) {
+    pub fn edge_row(&self, block: &Block, field_names: &[Vec<u8>], is_last: bool) -> Option<Rows> {
+        if let Some(row) = self.cached_edge_row(block, is_last) {
             return Some(row);
         }
         let time = if is_last { block.time_max } else { block.time_min };
         let mut rows = Rows { times: vec![time], fields: Vec::new(), columns: Vec::new() };
-        for name in wanted {
+        for name in field_names {
             let Some(value) = self.edge_value(block, name, is_last)? else { continue };
             rows.fields.push(Field { name: name.clone(), field_type: value.field_type() });
-            rows.columns.push(Column::of(&value));
+            rows.columns.push(Column::from_value(&value));
         }
         (!rows.fields.is_empty()).then_some(rows)
     }
@@ -456,53 +461,53 @@ impl<D: Disk> Sources<D> {
     /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
     /// unknown or inexact, as for integers beyond 2^53.
     pub fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
-        let facts = self.facts(block, field)??;
+        let stats = self.column_stats(block, field)??;
         let exact = |value: Value| match value {
             Value::Float(value) => Some(value),
             Value::Integer(value) if value.unsigned_abs() < 1 << 53 => Some(value as f64),
             Value::Unsigned(value) if value < 1 << 53 => Some(value as f64),
             _ => None,
         };
-        Some((exact(facts.min?)?, exact(facts.max?)?))
+        Some((exact(stats.min?)?, exact(stats.max?)?))
     }
 
     /// Reads the given fields of a block.
-    pub async fn read(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
-        let rows = self.read_at_once(block, wanted).await?;
-        self.pace.spent((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
+    pub async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
+        let rows = self.read_block(block, field_names).await?;
+        self.pace.consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
         Ok(rows)
     }
 
     /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
     /// versions if any source has them.
-    pub async fn read_to_merge(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
+    pub async fn read_to_merge(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
         if !self.has_versions {
-            return self.read(block, wanted).await;
+            return self.read(block, field_names).await;
         }
-        let mut rows = self.read(block, &[wanted, &versions::names_for(wanted)].concat()).await?;
+        let mut rows = self.read(block, &[field_names, &versions::names_for(field_names)].concat()).await?;
         if let Source::File { file, .. } = &self.list[block.source as usize] {
-            rows.count_as(file.held.as_ref().map_or((0, 0), |held| held.entry.floor));
+            rows.set_version_floor(file.pinned.as_ref().map_or((0, 0), |held| held.entry.floor));
         }
         Ok(rows)
     }
 
-    async fn read_at_once(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
+    async fn read_block(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
         match (&block.body, &self.list[block.source as usize]) {
-            (Body::Cached(rows), _) => Ok(Rows::clone(rows)),
-            (Body::CachedRest { position }, Source::Cache(cache)) => {
+            (BlockData::Cached(rows), _) => Ok(Rows::clone(rows)),
+            (BlockData::CachedLazy { position }, Source::Cache(cache)) => {
                 let time = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-                let part = self.part_of_cache(time, wanted);
+                let part = self.cache_part(time, field_names);
                 let rows = cache.read(*position, part, &self.pace).await.unwrap_or_default();
-                self.pace.spent(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
+                self.pace.consume(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
                 Ok(rows)
             }
-            (Body::File { entries, at, end, .. }, Source::File { file, fields, names }) => {
-                let mut numbers: Vec<FieldId> =
-                    wanted.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
-                numbers.sort_unstable();
+            (BlockData::File { entries, at, end, .. }, Source::File { file, fields, names }) => {
+                let mut ids: Vec<FieldId> =
+                    field_names.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
+                ids.sort_unstable();
                 let blocks = &entries[*at as usize..*end as usize];
-                let read = file.reader.read_first(blocks, Wanted::Fields(&numbers)).await?;
-                self.pace.spent(COLUMN_READ_NS * read.columns.len() as u64).await;
+                let read = file.reader.read_with_prefetch(blocks, ColumnSelection::Fields(&ids)).await?;
+                self.pace.consume(COLUMN_READ_NS * read.columns.len() as u64).await;
                 let mut rows = Rows { times: read.times, fields: Vec::new(), columns: Vec::new() };
                 for (number, column) in read.columns {
                     let Some(name) = names.get(&number) else { continue };
@@ -511,9 +516,8 @@ impl<D: Disk> Sources<D> {
                 }
                 Ok(rows)
             }
-            (Body::File { .. }, Source::Cache(_)) | (Body::CachedRest { .. }, Source::File { .. }) => {
-                Ok(Rows::default())
-            }
+            (BlockData::File { .. }, Source::Cache(_))
+            | (BlockData::CachedLazy { .. }, Source::File { .. }) => Ok(Rows::default()),
         }
     }
 
@@ -554,11 +558,11 @@ impl<D: Disk> Sources<D> {
         for source in &self.list {
             let Source::Cache(cache) = source else { continue };
             let sorted = cache.sorted(&self.pace).await;
-            for position in cache.of_measurement(&sorted, &self.measurement) {
+            for position in cache.measurement_series(&sorted, &self.measurement) {
                 if cache.row_count(position) > 0 {
                     cache.with_key(position, &mut each);
                 }
-                self.pace.spent(200).await;
+                self.pace.consume(200).await;
             }
         }
     }
@@ -576,7 +580,7 @@ impl<D: Disk> Sources<D> {
             {
                 values.push(value.to_vec());
                 count += 1;
-                self.pace.spent(100).await;
+                self.pace.consume(100).await;
             }
         }
         Ok(values)
@@ -587,7 +591,7 @@ impl Block {
     /// Returns the block's rows if they are already in memory, or else the block itself.
     pub fn into_rows(self) -> std::result::Result<Rows, Self> {
         match self.body {
-            Body::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
+            BlockData::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
             body => Err(Self { body, ..self }),
         }
     }
@@ -595,8 +599,8 @@ impl Block {
     /// Returns the size of the block on disk, or 0 for a cache block.
     pub fn file_bytes(&self) -> u64 {
         match &self.body {
-            Body::Cached(_) | Body::CachedRest { .. } => 0,
-            Body::File { entries, at, .. } => entries[*at as usize].data_length,
+            BlockData::Cached(_) | BlockData::CachedLazy { .. } => 0,
+            BlockData::File { entries, at, .. } => entries[*at as usize].data_length,
         }
     }
 }
@@ -606,9 +610,9 @@ fn file_span<D: Disk>(reader: &TsmReader<D>) -> TimeRange {
     TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
 }
 
-impl ColumnFacts {
-    fn of(summary: &ColumnSummary) -> Self {
-        let mut facts = Self {
+impl ColumnStats {
+    fn from_summary(summary: &ColumnSummary) -> Self {
+        let mut stats = Self {
             field_type: summary.field_type,
             count: summary.count as usize,
             min: None,
@@ -619,11 +623,11 @@ impl ColumnFacts {
         };
         macro_rules! fill {
             ($extent:expr, $value:expr) => {{
-                facts.min = Some($value($extent.min));
-                facts.max = Some($value($extent.max));
-                facts.sum = Some($value($extent.sum));
-                facts.first = Some($value($extent.first));
-                facts.last = Some($value($extent.last));
+                stats.min = Some($value($extent.min));
+                stats.max = Some($value($extent.max));
+                stats.sum = Some($value($extent.sum));
+                stats.first = Some($value($extent.first));
+                stats.last = Some($value($extent.last));
             }};
         }
         match &summary.statistics {
@@ -632,11 +636,11 @@ impl ColumnFacts {
             Some(Statistics::Unsigned(extent)) => fill!(extent, Value::Unsigned),
             Some(Statistics::Boolean(extent)) => {
                 fill!(extent, Value::Boolean);
-                facts.sum = None;
+                stats.sum = None;
             }
             None => {}
         }
-        facts
+        stats
     }
 }
 

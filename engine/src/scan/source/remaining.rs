@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Block, Body, FoundSeries, Source, Sources};
+use super::{Block, BlockData, FoundSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -32,7 +32,7 @@ impl<D: Disk> Sources<D> {
             }
             let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listed.blocks {
-                if !matches!(self.remaining(block, &listed.removed).await?, Remaining::Nothing) {
+                if !matches!(self.remaining(block, &listed.masks).await?, Remaining::Nothing) {
                     return Ok(true);
                 }
             }
@@ -42,7 +42,7 @@ impl<D: Disk> Sources<D> {
 
     /// Adds the fields that a series still has in files with tombstones. If a block's first or last row
     /// remains, all of its fields are added.
-    pub async fn fields_left(
+    pub async fn add_remaining_fields(
         &self,
         series: &FoundSeries,
         fields: &mut BTreeSet<(Vec<u8>, FieldType)>,
@@ -61,8 +61,8 @@ impl<D: Disk> Sources<D> {
             }
             let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listed.blocks {
-                let Body::File { entries, at, .. } = &block.body else { continue };
-                match self.remaining(block, &listed.removed).await? {
+                let BlockData::File { entries, at, .. } = &block.body else { continue };
+                match self.remaining(block, &listed.masks).await? {
                     Remaining::Nothing => {}
                     Remaining::Edge => {
                         for summary in file.reader.summaries(&entries[*at as usize])? {
@@ -84,21 +84,21 @@ impl<D: Disk> Sources<D> {
         Ok(())
     }
 
-    async fn remaining(&self, block: &Block, removed: &[Mask]) -> Result<Remaining> {
+    async fn remaining(&self, block: &Block, masks: &[Mask]) -> Result<Remaining> {
         let edges = [block.time_min, block.time_max];
-        if edges.iter().any(|edge| removed.iter().all(|mask| !mask.time.contains(*edge))) {
+        if edges.iter().any(|edge| masks.iter().all(|mask| !mask.time.contains(*edge))) {
             return Ok(Remaining::Edge);
         }
         let covers =
             |mask: &Mask| mask.before.is_none() && edges.iter().all(|edge| mask.time.contains(*edge));
-        if removed.iter().any(covers) {
+        if masks.iter().any(covers) {
             return Ok(Remaining::Nothing);
         }
         let Source::File { fields, .. } = &self.list[block.source as usize] else {
             return Ok(Remaining::Edge);
         };
         let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;
-        removed.iter().for_each(|mask| mask.apply(&mut rows));
+        masks.iter().for_each(|mask| mask.apply(&mut rows));
         Ok(if rows.is_empty() { Remaining::Nothing } else { Remaining::Rows(rows) })
     }
 }

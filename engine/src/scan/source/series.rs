@@ -6,43 +6,43 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
 
-use super::{FileSource, Found, FoundSeries, Occurrence, Source, Sources};
+use super::{FileSource, FoundSeries, Occurrence, SeriesLocation, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesPosition;
-use crate::index::tag_filter::{TagMatcher, Work};
+use crate::index::tag_filter::{MatchCost, TagMatcher};
 use crate::model::series_key;
-use crate::tsm::{KeySet, KeySetWalk, SeriesCursor, SeriesEntry};
+use crate::tsm::{KeySet, KeySetBuilder, SeriesCursor, SeriesEntry};
 
 /// A stream of series in key order, returned by [`Sources::series`].
 pub struct SeriesStream<D: Disk> {
     feeds: Vec<Feed<D>>,
     /// For each source, the files that have the same series.
-    twins: Vec<Vec<Twin>>,
+    mirrors: Vec<Vec<MirrorFile>>,
     matcher: TagMatcher,
     /// The cost of matching one key.
-    work: Work,
+    match_cost: MatchCost,
     /// The next series of each source, grouped by key because sources usually have the same series.
-    heads: BTreeMap<Vec<u8>, Vec<Found>>,
+    heads: BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
     /// A reusable buffer.
     entry: SeriesEntry,
 }
 
 /// A file that has the same series as a scanned file, and so does not need to be scanned.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Twin {
+pub(super) struct MirrorFile {
     pub source: u32,
     /// The position of the measurement's first series in this file, and in the scanned file.
     pub first: u32,
-    pub walked_first: u32,
+    pub scanned_first: u32,
 }
 
-impl Twin {
+impl MirrorFile {
     /// Translates a position in the scanned file to a location in this file.
-    fn found(self, position: u32) -> Found {
-        let position = self.first + (position - self.walked_first);
+    fn locate(self, position: u32) -> SeriesLocation {
+        let position = self.first + (position - self.scanned_first);
         let occurrence = Occurrence { source: self.source, position };
-        Found { occurrence, blocks: None }
+        SeriesLocation { occurrence, blocks: None }
     }
 }
 
@@ -60,10 +60,10 @@ pub(super) enum Feed<D: Disk> {
         /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
         /// Computes the file's key set during the scan, if it is not known yet.
-        walk: Option<Box<KeySetWalk>>,
+        walk: Option<Box<KeySetBuilder>>,
     },
     /// Series selected through the postings. Their keys are read in batches.
-    Chosen {
+    Selected {
         positions: Vec<u32>,
         next: usize,
         keys: VecDeque<Vec<u8>>,
@@ -72,10 +72,10 @@ pub(super) enum Feed<D: Disk> {
 }
 
 /// Number of keys read per batch for selected positions, roughly the series of one index page.
-const KEYS_AT_ONCE: usize = 128;
+const KEY_BATCH_SIZE: usize = 128;
 
 impl<D: Disk> Feed<D> {
-    pub(super) fn all_of(file: &FileSource<D>, measurement: &[u8], known: Option<KeySet>) -> Self {
+    pub(super) fn all_series(file: &FileSource<D>, measurement: &[u8], known: Option<KeySet>) -> Self {
         let mut prefix = Vec::new();
         series_key::escape_measurement_into(&mut prefix, measurement);
         let bare = prefix.clone();
@@ -87,15 +87,15 @@ impl<D: Disk> Feed<D> {
 
 impl<D: Disk> SeriesStream<D> {
     /// Creates the stream and looks up the first series of every source.
-    pub(super) async fn begin(
+    pub(super) async fn open(
         sources: &Sources<D>,
         feeds: Vec<Feed<D>>,
-        twins: Vec<Vec<Twin>>,
+        mirrors: Vec<Vec<MirrorFile>>,
         matcher: TagMatcher,
     ) -> Result<Self> {
-        let work = matcher.work();
+        let match_cost = matcher.cost();
         let (heads, entry) = Default::default();
-        let mut stream = Self { feeds, twins, matcher, work, heads, entry };
+        let mut stream = Self { feeds, mirrors, matcher, match_cost, heads, entry };
         for source in 0..sources.list.len() {
             stream.advance(sources, source as u32).await?;
         }
@@ -117,71 +117,71 @@ impl<D: Disk> SeriesStream<D> {
     /// Adds the next matching series of a source to `heads`.
     async fn advance(&mut self, sources: &Sources<D>, source: u32) -> Result<()> {
         let feed = &mut self.feeds[source as usize];
-        let twins = &self.twins[source as usize];
+        let mirrors = &self.mirrors[source as usize];
         match (&sources.list[source as usize], &mut *feed) {
             (Source::Cache(cache), Feed::Cache { positions, next }) => {
                 while let Some(&position) = positions.get(*next) {
                     *next += 1;
-                    self.work.spent(&sources.pace, 300).await;
+                    self.match_cost.charge(&sources.pace, 300).await;
                     if cache.row_count(position) == 0 {
                         continue;
                     }
                     let occurrence = Occurrence { source, position };
-                    let found = Found { occurrence, blocks: None };
+                    let found = SeriesLocation { occurrence, blocks: None };
                     let (matcher, heads) = (&self.matcher, &mut self.heads);
-                    let is_taken = cache.with_key(position, |key| {
-                        let is_taken = matcher.matches_key(key);
-                        if is_taken {
-                            put(heads, key, found, &[]);
+                    let is_match = cache.with_key(position, |key| {
+                        let is_match = matcher.matches_key(key);
+                        if is_match {
+                            add_head(heads, key, found, &[]);
                         }
-                        is_taken
+                        is_match
                     });
-                    if is_taken {
+                    if is_match {
                         return Ok(());
                     }
                 }
             }
             (Source::File { file, .. }, Feed::All { cursor, bare, prefix, walk }) => loop {
-                self.work.spent(&sources.pace, 500).await;
+                self.match_cost.charge(&sources.pace, 500).await;
                 let series = &mut self.entry;
-                let next = cursor.next_unlisted(series).await?;
+                let next = cursor.next_lazy(series).await?;
                 let is_ended = next.is_none() || (bare.is_none() && !series.key.starts_with(prefix));
                 let Some(unlisted) = next.filter(|_| !is_ended) else {
                     if let Some(set) = walk.take().and_then(|walk| walk.finish()) {
-                        file.reader.keep_key_set(&sources.measurement, set);
+                        file.reader.cache_key_set(&sources.measurement, set);
                     }
                     break;
                 };
-                if let Some(wanted) = bare.take() {
+                if let Some(bare_key) = bare.take() {
                     // Other measurements (`m!`) may sort between `m` and `m,…`.
-                    if series.key != wanted && !series.key.starts_with(prefix) {
+                    if series.key != bare_key && !series.key.starts_with(prefix) {
                         **cursor = file.reader.cursor(prefix);
                         continue;
                     }
-                    if series.key == wanted {
+                    if series.key == bare_key {
                         **cursor = file.reader.cursor(prefix);
                     }
                 }
                 if let Some(walk) = walk {
-                    walk.pass(series.position, &series.key);
+                    walk.add(series.position, &series.key);
                 }
                 if self.matcher.matches_key(&series.key) {
                     let occurrence = Occurrence { source, position: series.position };
-                    let found = Found { occurrence, blocks: Some(unlisted) };
-                    put(&mut self.heads, &series.key, found, twins);
+                    let found = SeriesLocation { occurrence, blocks: Some(unlisted) };
+                    add_head(&mut self.heads, &series.key, found, mirrors);
                     return Ok(());
                 }
             },
-            (Source::File { file, .. }, Feed::Chosen { positions, next, keys }) => {
+            (Source::File { file, .. }, Feed::Selected { positions, next, keys }) => {
                 if keys.is_empty() && *next < positions.len() {
-                    let some = &positions[*next..positions.len().min(*next + KEYS_AT_ONCE)];
-                    *keys = file.reader.keys_at(some).await?.into();
-                    sources.pace.spent(100 * some.len() as u64).await;
+                    let batch = &positions[*next..positions.len().min(*next + KEY_BATCH_SIZE)];
+                    *keys = file.reader.keys_at(batch).await?.into();
+                    sources.pace.consume(100 * batch.len() as u64).await;
                 }
                 if let Some(key) = keys.pop_front() {
                     let occurrence = Occurrence { source, position: positions[*next] };
                     *next += 1;
-                    put(&mut self.heads, &key, Found { occurrence, blocks: None }, twins);
+                    add_head(&mut self.heads, &key, SeriesLocation { occurrence, blocks: None }, mirrors);
                     return Ok(());
                 }
             }
@@ -192,9 +192,14 @@ impl<D: Disk> SeriesStream<D> {
     }
 }
 
-fn put(heads: &mut BTreeMap<Vec<u8>, Vec<Found>>, key: &[u8], found: Found, twins: &[Twin]) {
+fn add_head(
+    heads: &mut BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
+    key: &[u8],
+    found: SeriesLocation,
+    mirrors: &[MirrorFile],
+) {
     let position = found.occurrence.position;
-    let all = iter::once(found).chain(twins.iter().map(|twin| twin.found(position)));
+    let all = iter::once(found).chain(mirrors.iter().map(|mirror| mirror.locate(position)));
     match heads.get_mut(key) {
         Some(known) => known.extend(all),
         None => {

@@ -7,13 +7,13 @@ use super::*;
 use crate::codec::Temperature;
 use crate::disk::sim::SimDisk;
 use crate::model::SeriesKey;
-use crate::task::yield_budget::ask_whether_a_turn_is_over;
+use crate::task::yield_budget::set_preemption_check;
 use crate::tsm::{BlockCache, TsmWriter};
 
 const MEASUREMENTS: [&[u8]; 3] = [b"m", b"m!", b"n"];
 
 /// Builds sorted, distinct keys from (measurement index, tag value) pairs. A tag value of 0 means no tags.
-fn keys_of(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
+fn build_keys(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = series
         .iter()
         .map(|(measurement, value)| match value {
@@ -26,7 +26,7 @@ fn keys_of(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
     keys
 }
 
-async fn file_of(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<SimDisk> {
+async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<SimDisk> {
     let path = format!("data/{number}.tsm");
     let mut writer = TsmWriter::create(disk, &path, Temperature::Hot).await.expect("created");
     for (at, key) in keys.iter().enumerate() {
@@ -38,14 +38,14 @@ async fn file_of(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<Si
     }
     writer.finish((1, 1), (1, 1)).await.expect("finished");
     let reader = TsmReader::open(disk, &path, BlockCache::new(1 << 20)).await.expect("opens");
-    FileSource { reader, masks: None, held: None }
+    FileSource { reader, masks: None, pinned: None }
 }
 
 /// Returns every matching series with its value in each source.
-async fn found(
+async fn collect_series(
     sources: &Sources<SimDisk>,
     filter: Option<&TagFilter>,
-    reads: Reads,
+    reads: AccessPattern,
 ) -> Vec<(Vec<u8>, Vec<(u32, Option<Value>)>)> {
     let mut stream = sources.series(filter, reads).await.expect("a stream");
     let mut all = Vec::new();
@@ -80,30 +80,30 @@ proptest! {
             let mut sources = Vec::new();
             let mut want = std::collections::BTreeMap::<Vec<u8>, Vec<(u32, Option<Value>)>>::new();
             for (number, set) in files.iter().enumerate() {
-                let keys = keys_of(&sets[set % sets.len()]);
+                let keys = build_keys(&sets[set % sets.len()]);
                 let is_wanted = |key: &&Vec<u8>| {
                     let tag = crate::model::series_key::tag_value(key, b"t");
                     let measurement = crate::model::series_key::measurement_escaped(key);
                     measurement == b"m" && value.is_none_or(|value| tag.as_deref() == Some(&[b'a' + value]))
                 };
                 // Files without the measurement are not sources.
-                let has = keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
-                if has {
+                let has_measurement = keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
+                if has_measurement {
                     for key in keys.iter().filter(is_wanted) {
                         let at = keys.iter().position(|other| other == key).expect("key exists") as i64;
                         let value = Some(Value::Integer(number as i64 * 100 + at));
                         want.entry(key.clone()).or_default().push((sources.len() as u32, value));
                     }
-                    sources.push(file_of(&disk, number as i64, &keys).await);
+                    sources.push(write_file(&disk, number as i64, &keys).await);
                 }
             }
-            let sources = Sources::open(vec![ShardSources::of_files(sources)], b"m", TimeRange::ALL).await;
+            let sources = Sources::open(vec![ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
             let sources = sources.expect("opened");
             let want: Vec<_> = want.into_iter().collect();
-            for reads in [Reads::Newest, Reads::Newest, Reads::Oldest, Reads::Everything] {
-                prop_assert_eq!(&found(&sources, filter.as_ref(), reads).await, &want, "{:?}", reads);
+            for reads in [AccessPattern::Newest, AccessPattern::Newest, AccessPattern::Oldest, AccessPattern::Everything] {
+                prop_assert_eq!(&collect_series(&sources, filter.as_ref(), reads).await, &want, "{:?}", reads);
                 // An unfiltered scan records each file's key set for the next iteration.
-                found(&sources, None, reads).await;
+                collect_series(&sources, None, reads).await;
             }
             Ok(())
         })?;
@@ -111,33 +111,33 @@ proptest! {
 }
 
 #[test]
-fn a_pattern_gives_way_between_any_two_values_and_keys_when_the_turn_is_over() {
+fn regex_filter_yields_after_every_value_and_key() {
     let disk = SimDisk::new(1);
-    let keys = keys_of(&(0..100).map(|value| (0, value)).collect::<Vec<_>>());
+    let keys = build_keys(&(0..100).map(|value| (0, value)).collect::<Vec<_>>());
     let sources = block_on(async {
         disk.create_dir_all("data").await.expect("directory is created");
-        let shard = ShardSources::of_files(vec![file_of(&disk, 1, &keys).await]);
+        let shard = ShardSources::from_files(vec![write_file(&disk, 1, &keys).await]);
         Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("opened")
     });
     // All series match, so the keys are scanned after the tag values.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
-    let pended = |is_over: fn() -> bool| {
-        ask_whether_a_turn_is_over(is_over);
+    let count_yields = |is_over: fn() -> bool| {
+        set_preemption_check(is_over);
         let mut found = 0;
-        let mut walking = Box::pin(async {
-            let mut stream = sources.series(Some(&filter), Reads::Oldest).await.expect("found");
+        let mut scan = Box::pin(async {
+            let mut stream = sources.series(Some(&filter), AccessPattern::Oldest).await.expect("found");
             while stream.next(&sources).await.expect("found").is_some() {
                 found += 1;
             }
         });
-        let pended = (0..).take_while(|_| block_on(poll_once(&mut walking)).is_none()).count();
-        drop(walking);
+        let count_yields = (0..).take_while(|_| block_on(poll_once(&mut scan)).is_none()).count();
+        drop(scan);
         assert_eq!(found, keys.len());
-        pended
+        count_yields
     };
     assert!(
-        pended(|| true) >= 2 * keys.len() - 1,
+        count_yields(|| true) >= 2 * keys.len() - 1,
         "expected a yield per key and per tag value; one series has no tag"
     );
-    assert_eq!(pended(|| false), 0);
+    assert_eq!(count_yields(|| false), 0);
 }

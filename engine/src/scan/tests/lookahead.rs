@@ -4,35 +4,35 @@ use super::*;
 
 /// Reorders rows into lookahead order, and pairs each with the directed time of the previous row of its
 /// series.
-fn sent_ahead(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> {
+fn lookahead_order(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> {
     // The rows are sorted, so a row's index is the sort position of the next row of the same series.
     let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
-    let mut placed: Vec<(Option<usize>, Vec<u8>, Row)> = Vec::new();
+    let mut keyed: Vec<(Option<usize>, Vec<u8>, Row)> = Vec::new();
     for (at, row) in rows.iter().enumerate() {
-        placed.push((last.insert(row.1.clone(), at), row.1.clone(), row.clone()));
+        keyed.push((last.insert(row.1.clone(), at), row.1.clone(), row.clone()));
     }
-    placed.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-    let time_of = |at: usize| rows::directed(rows[at].0, descending);
-    placed.into_iter().map(|(before, _, row)| (before.map(time_of), row)).collect()
+    keyed.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+    let time_of = |at: usize| rows::directed_time(rows[at].0, descending);
+    keyed.into_iter().map(|(before, _, row)| (before.map(time_of), row)).collect()
 }
 
-fn check_rows_ahead(case: &Case, views: Vec<ShardSources<SimDisk>>) {
-    let mut request = request(ScanOutput::Rows { limit: case.limit, ahead: true });
+fn check_lookahead_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
+    let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: true });
     case.fill(&mut request);
     let chunks = block_on(run(views, request)).expect("within the budget");
-    let got = rows_of(&chunks, 5);
+    let got = collect_rows(&chunks, 5);
     let want = all_rows(case);
     assert_eq!(got.len(), want.len());
-    for ((values, got), (wanted_values, rows)) in got.into_iter().zip(want) {
-        assert_eq!(values, wanted_values);
-        let all = sent_ahead(rows, case.descending);
-        let followers = || all.iter().filter_map(|(before, _)| *before);
+    for ((values, got), (expected_values, rows)) in got.into_iter().zip(want) {
+        assert_eq!(values, expected_values);
+        let all = lookahead_order(rows, case.descending);
+        let previous_times = || all.iter().filter_map(|(before, _)| *before);
         // With a limit, the output must include the successors of the first `limit` rows, and of any rows
         // with the same timestamp as the last of those.
         let needed = match case.limit {
             0 => all.len(),
             limit => {
-                let end = followers().nth(limit as usize - 1).unwrap_or(i64::MAX);
+                let end = previous_times().nth(limit as usize - 1).unwrap_or(i64::MAX);
                 all.iter().filter(|(before, _)| before.is_none_or(|before| before <= end)).count()
             }
         };
@@ -48,7 +48,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn rows_come_ahead_in_the_places_of_the_rows_before_them(
+    fn lookahead_rows_match_model(
         mut case in case_strategy(),
         dense in prop::option::of(dense_strategy()),
         limit in prop::option::of(1u64..60),
@@ -60,27 +60,27 @@ proptest! {
             |step: &Step| !matches!(step, Step::Write(row) if row.series > 0 && row.time % sparse > 0);
         case.steps.extend(dense.into_iter().flatten().filter(is_included));
         case.limit = limit.unwrap_or(case.limit);
-        check_rows_ahead(&case, block_on(shards_of(&case.steps)));
+        check_lookahead_rows(&case, block_on(build_shards(&case.steps)));
     }
 }
 
 #[test]
-fn rows_ahead_end_behind_as_many_as_are_wanted() {
+fn lookahead_stops_after_the_limit() {
     let steps = [plain_writes(600), vec![Step::Snapshot]].concat();
     let rows = |limit: u64, descending: bool| {
-        let mut request = request(ScanOutput::Rows { limit, ahead: true });
+        let mut request = request(ScanOutput::Rows { limit, lookahead: true });
         request.descending = descending;
-        let chunks = block_on(async { run(shards_of(&steps).await, request).await }).expect("in memory");
-        rows_of(&chunks, 5).iter().map(|(_, rows)| rows.len()).sum::<usize>()
+        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("in memory");
+        collect_rows(&chunks, 5).iter().map(|(_, rows)| rows.len()).sum::<usize>()
     };
-    let each = |limit: u64| {
-        let mut request = request(ScanOutput::Rows { limit, ahead: true });
+    let rows_per_series = |limit: u64| {
+        let mut request = request(ScanOutput::Rows { limit, lookahead: true });
         request.dimensions = vec![b"host".to_vec(), b"rack".to_vec()];
-        let chunks = block_on(async { run(shards_of(&steps).await, request).await }).expect("in memory");
-        rows_of(&chunks, 5).iter().map(|(_, rows)| rows.len()).collect::<Vec<_>>()
+        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("in memory");
+        collect_rows(&chunks, 5).iter().map(|(_, rows)| rows.len()).collect::<Vec<_>>()
     };
-    assert_eq!(each(1), [2; 6], "a whole block must not be read for a single row");
-    assert_eq!(each(0), [100; 6]);
+    assert_eq!(rows_per_series(1), [2; 6], "a whole block must not be read for a single row");
+    assert_eq!(rows_per_series(0), [100; 6]);
     // Expect the first row of each of the six series, plus one row per requested row. All timestamps are
     // distinct.
     for descending in [false, true] {

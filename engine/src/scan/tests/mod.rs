@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::request::*;
 use super::source::{FileSource, Masks};
 use super::*;
-use crate::cache::Part;
+use crate::cache::ReadSelection;
 use crate::codec::Temperature;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
@@ -22,7 +22,7 @@ use crate::model::{
     Window, series_key,
 };
 use crate::shard::Shard;
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
 /// One written row: a series index, a timestamp, and a seed for each field that is present.
@@ -111,7 +111,7 @@ fn is_deleted(key: &[u8], series: usize) -> bool {
     series_key::tag_value(key, b"host").as_deref() == Some(format!("h{series}").as_bytes())
 }
 
-fn model_of(steps: &[Step]) -> Model {
+fn build_model(steps: &[Step]) -> Model {
     let mut model = Model::new();
     for step in steps {
         match step {
@@ -135,7 +135,7 @@ fn model_of(steps: &[Step]) -> Model {
 /// Rows per block in most tests. The value is small so that series have many blocks.
 const BLOCK_ROWS: usize = 5;
 
-async fn file_of(
+async fn write_file(
     disk: &SimDisk,
     path: &str,
     writes: &[Write],
@@ -143,7 +143,7 @@ async fn file_of(
 ) -> Option<TsmReader<SimDisk>> {
     let steps: Vec<Step> = writes.iter().cloned().map(Step::Write).collect();
     let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await.expect("created");
-    for (key, rows) in model_of(&steps) {
+    for (key, rows) in build_model(&steps) {
         writer.begin_series(&key).expect("in order");
         let rows: Vec<_> = rows.into_iter().collect();
         for part in rows.chunks(block_rows) {
@@ -166,12 +166,12 @@ async fn file_of(
 }
 
 /// Builds the shards that result from these steps.
-async fn shards_of(steps: &[Step]) -> Vec<ShardSources<SimDisk>> {
-    shards_of_blocks(steps, BLOCK_ROWS).await
+async fn build_shards(steps: &[Step]) -> Vec<ShardSources<SimDisk>> {
+    build_shards_with_block_rows(steps, BLOCK_ROWS).await
 }
 
 /// Builds the shards that result from these steps, with `block_rows` rows per file block.
-async fn shards_of_blocks(steps: &[Step], block_rows: usize) -> Vec<ShardSources<SimDisk>> {
+async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<ShardSources<SimDisk>> {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data").await.expect("directory is created");
     let mut shards = Vec::new();
@@ -188,7 +188,7 @@ async fn shards_of_blocks(steps: &[Step], block_rows: usize) -> Vec<ShardSources
                 continue;
             }
             let path = format!("data/{number}-{}.tsm", files.len());
-            files.extend(file_of(&disk, &path, &std::mem::take(&mut cached), block_rows).await);
+            files.extend(write_file(&disk, &path, &std::mem::take(&mut cached), block_rows).await);
             if let Step::Delete(series, time) = step {
                 deletes.push((*series, *time, files.len()));
             }
@@ -203,7 +203,7 @@ async fn shards_of_blocks(steps: &[Step], block_rows: usize) -> Vec<ShardSources
                     let masking = deletes.iter().filter(|delete| delete.2 > at && is_deleted(key, delete.0));
                     masking.map(|delete| delete.1.into()).collect()
                 });
-                FileSource { reader, masks: Some(masks), held: None }
+                FileSource { reader, masks: Some(masks), pinned: None }
             })
             .collect();
         let shard =
@@ -244,7 +244,7 @@ fn request(output: ScanOutput) -> ScanRequest {
 }
 
 async fn run(views: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Result<Vec<ScanChunk>> {
-    let mut scan: Scan<SimDisk> = Scan::over(views, request, None).await?;
+    let mut scan: Scan<SimDisk> = Scan::from_sources(views, request, None).await?;
     let mut chunks = Vec::new();
     while let Some(chunk) = scan.next().await? {
         chunks.push(chunk);
@@ -257,7 +257,7 @@ async fn run(views: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Result<
 type Row = (i64, Vec<u8>, Vec<Option<Value>>);
 
 /// Groups result rows by tag set, preserving their order.
-fn rows_of(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
+fn collect_rows(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
     let mut all: Vec<(Vec<Vec<u8>>, Vec<Row>)> = Vec::new();
     for chunk in chunks {
         let ScanChunk::Rows { group, times, columns: got, series, series_keys } = chunk else {
@@ -337,7 +337,7 @@ impl Case {
     /// Returns the matching rows with all their fields, grouped by tag set, in scan order.
     fn expected(&self) -> Expected {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (key, rows) in model_of(&self.steps) {
+        for (key, rows) in build_model(&self.steps) {
             let tag = |name: &Vec<u8>| series_key::tag_value(&key, name).unwrap_or_default().into_owned();
             if self.tag_filter && tag(&b"rack".to_vec()) == b"r1" {
                 continue;
@@ -383,7 +383,7 @@ fn case_strategy() -> impl Strategy<Value = Case> {
 }
 
 fn check_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
-    let mut request = request(ScanOutput::Rows { limit: case.limit, ahead: false });
+    let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: false });
     case.fill(&mut request);
     request.budget_bytes = case.budget;
     let chunks = block_on(run(views, request)).expect("within the budget");
@@ -391,7 +391,7 @@ fn check_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
     if case.limit > 0 {
         want.iter_mut().for_each(|(_, rows)| rows.truncate(case.limit as usize));
     }
-    assert_eq!(rows_of(&chunks, 5), want);
+    assert_eq!(collect_rows(&chunks, 5), want);
 }
 
 /// Returns the expected result of a row scan without a limit.
@@ -420,8 +420,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn rows_equal_a_plain_map(case in case_strategy()) {
-        check_rows(&case, block_on(shards_of(&case.steps)));
+    fn scanned_rows_match_model(case in case_strategy()) {
+        check_rows(&case, block_on(build_shards(&case.steps)));
     }
 
 }
@@ -455,41 +455,47 @@ fn plain_writes(count: i64) -> Vec<Step> {
 }
 
 #[test]
-fn more_series_than_allowed_are_refused_by_name() {
-    let mut request = request(ScanOutput::Rows { limit: 0, ahead: false });
+fn exceeding_series_limit_names_the_setting() {
+    let mut request = request(ScanOutput::Rows { limit: 0, lookahead: false });
     request.series_max = 5;
-    let error = block_on(async { run(shards_of(&plain_writes(100)).await, request).await });
-    assert_eq!(error, Err(Error::Limit { name: "max-select-series".into(), wanted: 6, max: 5 }));
+    let error = block_on(async { run(build_shards(&plain_writes(100)).await, request).await });
+    assert_eq!(error, Err(Error::Limit { name: "max-select-series".into(), requested: 6, max: 5 }));
 }
 
 #[test]
-fn a_scan_beyond_its_budget_is_refused_and_gives_everything_back() {
-    let mut small = request(ScanOutput::Rows { limit: 0, ahead: true });
+fn scan_enforces_budget_and_releases_memory() {
+    let mut small = request(ScanOutput::Rows { limit: 0, lookahead: true });
     small.budget_bytes = 1000;
-    let error = block_on(async { run(shards_of(&plain_writes(100)).await, small).await });
+    let error = block_on(async { run(build_shards(&plain_writes(100)).await, small).await });
     assert!(matches!(error, Err(Error::Budget { max: 1000, .. })), "{error:?}");
 
-    let views = block_on(shards_of(&plain_writes(100)));
-    let scan = block_on(Scan::over(views, request(ScanOutput::Rows { limit: 0, ahead: false }), None));
+    let views = block_on(build_shards(&plain_writes(100)));
+    let scan =
+        block_on(Scan::from_sources(views, request(ScanOutput::Rows { limit: 0, lookahead: false }), None));
     let mut scan = scan.expect("valid request");
     while block_on(scan.next()).expect("within the budget").is_some() {}
-    assert_eq!(scan.held_bytes(), 0);
+    assert_eq!(scan.used_bytes(), 0);
 }
 
 #[test]
-fn a_merge_counts_the_rows_it_holds() {
-    let peak = |rows: i64, ahead: bool| {
-        let request = request(ScanOutput::Rows { limit: 0, ahead });
-        rows_and_peak(&request, &block_on(shards_of(&plain_writes(rows)))).1
+fn merge_accounts_for_buffered_rows() {
+    let peak = |rows: i64, lookahead: bool| {
+        let request = request(ScanOutput::Rows { limit: 0, lookahead });
+        rows_and_peak(&request, &block_on(build_shards(&plain_writes(rows)))).1
     };
-    for ahead in [false, true] {
+    for lookahead in [false, true] {
         // Compared with one row per series, each extra row needs at least an 8-byte timestamp and a float.
-        assert!(peak(200, ahead) >= peak(6, ahead) + 16 * 190, "{} {}", peak(200, ahead), peak(6, ahead));
+        assert!(
+            peak(200, lookahead) >= peak(6, lookahead) + 16 * 190,
+            "{} {}",
+            peak(200, lookahead),
+            peak(6, lookahead)
+        );
     }
 }
 
 /// Builds a shard whose cache has `series` series, distinguished by `host`, with rows at times `0..rows`.
-async fn shard_of_many(series: u32, rows: i64) -> Vec<ShardSources<SimDisk>> {
+async fn shard_with_many_series(series: u32, rows: i64) -> Vec<ShardSources<SimDisk>> {
     let disk = SimDisk::new(1);
     let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
     for time in 0..rows {
@@ -513,25 +519,26 @@ fn rows_and_peak(
     request: &ScanRequest,
     views: &[ShardSources<SimDisk>],
 ) -> (Vec<(Vec<Vec<u8>>, Vec<Row>)>, u64) {
-    let mut scan = block_on(Scan::over(views.to_vec(), request.clone(), None)).expect("valid request");
+    let mut scan =
+        block_on(Scan::from_sources(views.to_vec(), request.clone(), None)).expect("valid request");
     let mut chunks = Vec::new();
     while let Some(chunk) = block_on(scan.next()).expect("within the budget") {
         chunks.push(chunk);
     }
-    assert_eq!(scan.held_bytes(), 0);
-    (rows_of(&chunks, request.columns.len()), scan.peak_bytes())
+    assert_eq!(scan.used_bytes(), 0);
+    (collect_rows(&chunks, request.columns.len()), scan.peak_bytes())
 }
 
 #[test]
-fn all_rows_of_more_series_than_memory_holds_come_in_order_within_the_budget() {
-    let views = block_on(shard_of_many(3_000, 4));
+fn high_cardinality_scan_stays_ordered_and_within_budget() {
+    let views = block_on(shard_with_many_series(3_000, 4));
     for (dimensions, descending) in [(vec![], false), (vec![], true), (vec![b"host".to_vec()], false)] {
-        let mut roomy = request(ScanOutput::Rows { limit: 0, ahead: false });
-        roomy.columns = vec![field("i", FieldType::Integer)];
-        (roomy.dimensions, roomy.descending, roomy.budget_bytes) = (dimensions, descending, 64 << 20);
-        let (all, unbounded) = rows_and_peak(&roomy, &views);
+        let mut large = request(ScanOutput::Rows { limit: 0, lookahead: false });
+        large.columns = vec![field("i", FieldType::Integer)];
+        (large.dimensions, large.descending, large.budget_bytes) = (dimensions, descending, 64 << 20);
+        let (all, unbounded) = rows_and_peak(&large, &views);
         assert_eq!(all.iter().map(|(_, rows)| rows.len()).sum::<usize>(), 12_000);
-        let small = ScanRequest { budget_bytes: 100_000, ..roomy };
+        let small = ScanRequest { budget_bytes: 100_000, ..large };
         assert!(unbounded > 3 * small.budget_bytes, "a peak of {unbounded} bytes does not stress the budget");
         let (bounded, peak) = rows_and_peak(&small, &views);
         assert!(bounded == all, "the budget must not affect the rows or their order");
@@ -540,29 +547,29 @@ fn all_rows_of_more_series_than_memory_holds_come_in_order_within_the_budget() {
 }
 
 #[test]
-fn the_first_row_of_many_series_takes_no_memory_for_the_others() {
-    let mut first = request(ScanOutput::Rows { limit: 1, ahead: false });
+fn limit_one_memory_is_independent_of_series_count() {
+    let mut first = request(ScanOutput::Rows { limit: 1, lookahead: false });
     first.columns = vec![field("i", FieldType::Integer)];
-    let (rows, peak) = rows_and_peak(&first, &block_on(shard_of_many(20_000, 2)));
+    let (rows, peak) = rows_and_peak(&first, &block_on(shard_with_many_series(20_000, 2)));
     assert_eq!(rows[0].1.len(), 1);
     assert!(peak < 1_000, "{peak} bytes");
 }
 
 #[test]
-fn a_column_of_another_type_is_absent_and_no_row_is_made_of_tags_alone() {
-    let mut request = request(ScanOutput::Rows { limit: 0, ahead: false });
+fn rows_without_a_field_of_the_requested_type_are_dropped() {
+    let mut request = request(ScanOutput::Rows { limit: 0, lookahead: false });
     request.columns = vec![field("f", FieldType::String), ScanColumn::Tag { name: b"host".to_vec() }];
-    let chunks = block_on(async { run(shards_of(&plain_writes(20)).await, request).await });
+    let chunks = block_on(async { run(build_shards(&plain_writes(20)).await, request).await });
     assert_eq!(chunks, Ok(Vec::new()));
 }
 
 #[test]
-fn the_newest_rows_of_a_cached_series_are_told_apart_when_there_are_many() {
+fn newest_rows_of_long_cached_series_are_read_separately() {
     block_on(async {
-        let mut told = 0;
-        for cache in shards_of(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted(&Pace::new()).await.iter() {
-                let rows = cache.read(position, Part::ALL, &Pace::new()).await;
+        let mut checked = 0;
+        for cache in build_shards(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
+            for &position in cache.sorted(&YieldBudget::new()).await.iter() {
+                let rows = cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await;
                 let rows = rows.expect("series is in the cache");
                 let fields: Vec<Vec<u8>> = rows.fields.iter().map(|field| field.name.clone()).collect();
                 let Some(newest) = cache.newest(position, TimeRange::ALL, &fields, usize::MAX) else {
@@ -570,25 +577,26 @@ fn the_newest_rows_of_a_cached_series_are_told_apart_when_there_are_many() {
                     continue;
                 };
                 let split = rows.len() - newest.rows.len();
-                assert_eq!(newest.rows, rows.part(split, rows.len()));
+                assert_eq!(newest.rows, rows.slice(split, rows.len()));
                 assert!(newest.rows.len() <= 4, "only a few rows are copied");
                 let older = newest.older;
                 assert!(older.time_min <= rows.times[0] && rows.times[split - 1] <= older.time_max);
                 assert!(older.time_max < rows.times[split]);
-                told += 1;
+                checked += 1;
             }
         }
-        assert!(told > 0);
+        assert!(checked > 0);
     });
 }
 
 #[test]
-fn the_first_rows_of_a_cached_series_can_be_read_alone_when_there_are_many() {
+fn first_rows_of_long_cached_series_are_read_separately() {
     block_on(async {
-        let (pace, mut alone) = (Pace::new(), 0);
-        for cache in shards_of(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
+        let (pace, mut checked) = (YieldBudget::new(), 0);
+        for cache in build_shards(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&pace).await.iter() {
-                let all = cache.read(position, Part::ALL, &pace).await.expect("series is in the cache");
+                let all =
+                    cache.read(position, ReadSelection::ALL, &pace).await.expect("series is in the cache");
                 for start in [0, all.len() / 2] {
                     let time = TimeRange::new(all.times[start], i64::MAX);
                     let Some(until) = cache.time_of_first(position, time, 3) else {
@@ -596,50 +604,59 @@ fn the_first_rows_of_a_cached_series_can_be_read_alone_when_there_are_many() {
                         continue;
                     };
                     let first = cache
-                        .read(position, Part::of(TimeRange::new(time.start, until + 1), None), &pace)
+                        .read(
+                            position,
+                            ReadSelection::new(TimeRange::new(time.start, until + 1), None),
+                            &pace,
+                        )
                         .await;
-                    assert_eq!(first, Some(all.part(start, start + 16)));
-                    alone += 1;
+                    assert_eq!(first, Some(all.slice(start, start + 16)));
+                    checked += 1;
                 }
             }
         }
-        assert!(alone > 0);
+        assert!(checked > 0);
     });
 }
 
 #[test]
-fn the_catalogue_lists_what_is_not_deleted() {
-    let ask = |steps: &[Step], what: CatalogKind, series: Option<TagFilter>| {
-        let request = CatalogRequest {
+fn schema_queries_omit_deleted_series() {
+    let query = |steps: &[Step], kind: SchemaQueryKind, series: Option<TagFilter>| {
+        let request = SchemaQuery {
             shards: Vec::new(),
             measurements: None,
             time: TimeRange::ALL,
             series,
-            what,
+            kind,
             limit: 0,
             budget_bytes: 1 << 20,
         };
-        block_on(async { schema_query::catalog_over(shards_of(steps).await, &request, None).await })
-            .expect("in memory")
+        block_on(async {
+            schema_query::query_schema_from_sources(build_shards(steps).await, &request, None).await
+        })
+        .expect("in memory")
     };
     let names =
         |names: &[&str]| -> Vec<Vec<u8>> { names.iter().map(|name| name.as_bytes().to_vec()).collect() };
-    let hosts = CatalogKind::TagValues { keys: vec![b"host".to_vec()] };
+    let hosts = SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] };
     let values = |hosts: &[&str]| {
         let value = |host: &&str| (b"m".to_vec(), b"host".to_vec(), host.as_bytes().to_vec());
-        CatalogReply::TagValues(hosts.iter().map(value).collect())
+        SchemaQueryReply::TagValues(hosts.iter().map(value).collect())
     };
     // The same rows in caches, in files, and in files with one host deleted.
     let cached = plain_writes(100);
-    let filed = [cached.clone(), vec![Step::Snapshot]].concat();
+    let in_files = [cached.clone(), vec![Step::Snapshot]].concat();
     let deleted = [cached.clone(), vec![Step::Delete(1, TimeRange::ALL)]].concat();
-    for steps in [&cached, &filed] {
-        let keys: Vec<Vec<u8>> = model_of(steps).into_keys().collect();
-        assert_eq!(ask(steps, CatalogKind::Series, None), CatalogReply::Series(keys));
-        assert_eq!(ask(steps, CatalogKind::Measurements, None), CatalogReply::Measurements(names(&["m"])));
-        assert_eq!(ask(steps, hosts.clone(), None), values(&["h0", "h1", "h2"]));
+    for steps in [&cached, &in_files] {
+        let keys: Vec<Vec<u8>> = build_model(steps).into_keys().collect();
+        assert_eq!(query(steps, SchemaQueryKind::Series, None), SchemaQueryReply::Series(keys));
+        assert_eq!(
+            query(steps, SchemaQueryKind::Measurements, None),
+            SchemaQueryReply::Measurements(names(&["m"]))
+        );
+        assert_eq!(query(steps, hosts.clone(), None), values(&["h0", "h1", "h2"]));
         let rack = TagFilter::Equal { name: b"rack".to_vec(), value: Vec::new() };
-        assert_eq!(ask(steps, hosts.clone(), Some(rack)), values(&["h2"]));
+        assert_eq!(query(steps, hosts.clone(), Some(rack)), values(&["h2"]));
         // The measurement name is available as the pseudo-tag `_name`.
         let equal = |value: &str| TagFilter::Equal { name: b"_name".to_vec(), value: value.into() };
         let unequal = |value: &str| TagFilter::NotEqual { name: b"_name".to_vec(), value: value.into() };
@@ -647,8 +664,8 @@ fn the_catalogue_lists_what_is_not_deleted() {
         let unlike =
             |pattern: &str| TagFilter::NotMatches { name: b"_name".to_vec(), pattern: pattern.into() };
         let rack = || TagFilter::Equal { name: b"rack".to_vec(), value: Vec::new() };
-        let series = model_of(steps).len();
-        for (filter, wanted) in [
+        let series = build_model(steps).len();
+        for (filter, expected) in [
             (equal("m"), series),
             (equal("n"), 0),
             (equal(""), 0),
@@ -662,27 +679,31 @@ fn the_catalogue_lists_what_is_not_deleted() {
             (TagFilter::Or(vec![equal("n"), rack()]), 1),
             (TagFilter::Or(vec![equal("n"), equal("m")]), series),
         ] {
-            let CatalogReply::Series(keys) = ask(steps, CatalogKind::Series, Some(filter.clone())) else {
+            let SchemaQueryReply::Series(keys) = query(steps, SchemaQueryKind::Series, Some(filter.clone()))
+            else {
                 panic!("expected a series reply")
             };
-            assert_eq!(keys.len(), wanted, "{filter:?}");
+            assert_eq!(keys.len(), expected, "{filter:?}");
         }
         let schema = MeasurementSchema {
             measurement: b"m".to_vec(),
             fields: vec![(b"f".to_vec(), FieldType::Float), (b"i".to_vec(), FieldType::Integer)],
             tag_keys: names(&["host", "rack"]),
         };
-        assert_eq!(ask(steps, CatalogKind::Schema, None), CatalogReply::Schema(vec![schema]));
+        assert_eq!(query(steps, SchemaQueryKind::Schema, None), SchemaQueryReply::Schema(vec![schema]));
     }
-    assert_eq!(ask(&deleted, hosts.clone(), None), values(&["h0", "h2"]));
+    assert_eq!(query(&deleted, hosts.clone(), None), values(&["h0", "h2"]));
     let keys: Vec<Vec<u8>> =
-        model_of(&deleted).into_iter().filter(|(_, rows)| !rows.is_empty()).map(|(key, _)| key).collect();
+        build_model(&deleted).into_iter().filter(|(_, rows)| !rows.is_empty()).map(|(key, _)| key).collect();
     assert_eq!(keys.len(), 4);
-    assert_eq!(ask(&deleted, CatalogKind::Series, None), CatalogReply::Series(keys));
+    assert_eq!(query(&deleted, SchemaQueryKind::Series, None), SchemaQueryReply::Series(keys));
     let all: Vec<Step> = (0..3).map(|host| Step::Delete(host, TimeRange::ALL)).collect();
     let nothing = [cached, all].concat();
-    assert_eq!(ask(&nothing, CatalogKind::Measurements, None), CatalogReply::Measurements(Vec::new()));
-    let CatalogReply::Cost(cost) = ask(&filed, CatalogKind::Cost, None) else {
+    assert_eq!(
+        query(&nothing, SchemaQueryKind::Measurements, None),
+        SchemaQueryReply::Measurements(Vec::new())
+    );
+    let SchemaQueryReply::Cost(cost) = query(&in_files, SchemaQueryKind::Cost, None) else {
         panic!("expected a cost reply")
     };
     assert_eq!((cost.shards, cost.series, cost.files), (2, 6, 2));

@@ -80,9 +80,9 @@ fn check_partials(
                         Value::Integer(value) if *column == 3 => Some(Value::Float(*value as f64)),
                         value => Some(value.clone()),
                     };
-                    let there: Vec<(i64, Value)> =
+                    let present: Vec<(i64, Value)> =
                         rows.iter().filter_map(|(time, row)| Some((*time, value(row)?))).collect();
-                    kinds.iter().map(move |kind| naive_partial(*kind, &there)).collect::<Vec<_>>()
+                    kinds.iter().map(move |kind| naive_partial(*kind, &present)).collect::<Vec<_>>()
                 })
                 .collect();
             // A window is omitted if no call has a value, as with the sum of strings.
@@ -112,7 +112,7 @@ proptest! {
 
     /// Blocks of this size have statistics, which are used when a block fits in one window.
     #[test]
-    fn partials_of_blocks_with_statistics_equal_plain_loops(
+    fn partials_from_block_statistics_match_reference(
         dense in dense_strategy(),
         mut case in case_strategy(),
         every in prop::option::of(prop_oneof![1i64..90, Just(1_000)]),
@@ -124,7 +124,7 @@ proptest! {
         case.condition = if case.condition == 1 { 1 } else { 0 };
         let window = every.map(|every| Window { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
-        check_partials(&case, block_on(shards_of_blocks(&case.steps, 40)), window, kinds);
+        check_partials(&case, block_on(build_shards_with_block_rows(&case.steps, 40)), window, kinds);
     }
 
     #[test]
@@ -135,13 +135,13 @@ proptest! {
     ) {
         let window = every.map(|every| Window { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
-        check_partials(&case, block_on(shards_of(&case.steps)), window, kinds);
+        check_partials(&case, block_on(build_shards(&case.steps)), window, kinds);
     }
 }
 
 /// Returns a disk with one file of 1,000-row blocks. Values are unordered within a block. From block to
 /// block, the floats decrease and the integers increase.
-async fn file_of_large_blocks(blocks: i64) -> SimDisk {
+async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data").await.expect("directory is created");
     let mut writer = TsmWriter::create(&disk, "data/1.tsm", Temperature::Hot).await.expect("created");
@@ -163,8 +163,8 @@ async fn file_of_large_blocks(blocks: i64) -> SimDisk {
 }
 
 #[test]
-fn what_statistics_tell_is_answered_without_reading_blocks() {
-    let disk = block_on(file_of_large_blocks(40));
+fn aggregates_use_statistics_instead_of_reading_blocks() {
+    let disk = block_on(disk_with_large_blocks(40));
     // Counts the disk reads for these calls, after the file's index has been cached.
     let reads = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
         block_on(async {
@@ -173,27 +173,31 @@ fn what_statistics_tell_is_answered_without_reading_blocks() {
             let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
             let view = shard.view(&disk, &cache).await.expect("a view");
             let sources = ShardSources {
-                files: vec![FileSource { reader, masks: None, held: None }],
+                files: vec![FileSource { reader, masks: None, pinned: None }],
                 cache: view.cache,
             };
-            let ask = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
+            let scan = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
                 let window = every.map(|every| Window { every, offset: 0 });
                 let calls =
                     kinds.iter().flat_map(|kind| [0, 1].map(|column| PartialCall { column, kind: *kind }));
                 let output = ScanOutput::Partials { window, calls: calls.collect() };
                 run(vec![sources.clone()], ScanRequest { rows, ..request(output) })
             };
-            ask(&[PartialKind::Count], None, None).await.expect("scan succeeds");
+            scan(&[PartialKind::Count], None, None).await.expect("scan succeeds");
             let before = disk.reads();
-            ask(kinds, every, rows).await.expect("scan succeeds");
+            scan(kinds, every, rows).await.expect("scan succeeds");
             disk.reads() - before
         })
     };
     use PartialKind::{Count, First, Last, Max, Min, Sum};
-    let told = [Count, Sum, First, Last];
-    assert_eq!(reads(&told, None, None), 0);
+    let from_stats = [Count, Sum, First, Last];
+    assert_eq!(reads(&from_stats, None, None), 0);
     for every in [1_000, 2_000, 10_000] {
-        assert_eq!(reads(&told, Some(every), None), 0, "windows of length {every} contain whole blocks");
+        assert_eq!(
+            reads(&from_stats, Some(every), None),
+            0,
+            "windows of length {every} contain whole blocks"
+        );
     }
     assert_eq!(reads(&[First], None, None), 0);
     assert_eq!(reads(&[Last], None, None), 0);
@@ -208,6 +212,6 @@ fn what_statistics_tell_is_answered_without_reading_blocks() {
         left: Box::new(Expr::Field(b"i".to_vec())),
         right: Box::new(Expr::Literal(Value::Integer(value))),
     };
-    assert!(reads(&told, None, Some(above(5_000))) >= 1);
-    assert_eq!(reads(&told, None, Some(above(20_000))), 0, "statistics rule out every block");
+    assert!(reads(&from_stats, None, Some(above(5_000))) >= 1);
+    assert_eq!(reads(&from_stats, None, Some(above(20_000))), 0, "statistics rule out every block");
 }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{ColumnSummary, TsmReader, Wanted};
+use super::{ColumnSelection, ColumnSummary, TsmReader};
 use crate::checksum;
 use crate::codec::{DecodeError, Values};
 use crate::disk::Disk;
@@ -11,31 +11,31 @@ use crate::tsm::block::{
     BlockRows, Chunk, ColumnChunk, GroupChunks, decode_group_column, decode_present, decode_times,
     join_groups,
 };
-use crate::tsm::block_cache::{BlockBytes, Cached};
+use crate::tsm::block_cache::{BlockBytes, CacheEntry};
 use crate::tsm::index::BlockEntry;
-use crate::tsm::statistics::statistics_of;
+use crate::tsm::statistics::compute_statistics;
 
 /// Maximum size of a single read of adjacent blocks.
 const RUN_BYTES_MAX: u64 = 1 << 20;
 /// Blocks up to this size are read and cached whole, because their columns span only a few disk blocks.
-const WHOLE_BYTES_MAX: u64 = 32 << 10;
+const WHOLE_BLOCK_BYTES_MAX: u64 = 32 << 10;
 /// Maximum size of a read that prefetches the following blocks. Transferring this much costs about the same
 /// as a second read.
-const ALONG_BYTES_MAX: u64 = 32 << 10;
+const READ_AHEAD_BYTES_MAX: u64 = 32 << 10;
 /// Reads are coalesced across gaps up to this size, because a seek would cost more.
 const GAP_BYTES_MAX: usize = 64 << 10;
 
 impl<D: Disk> TsmReader<D> {
     /// Returns a block's chunk table, and its data if the block is inline.
     pub fn chunks(&self, block: &BlockEntry) -> Result<(Vec<GroupChunks>, Vec<u8>)> {
-        let (groups, data) = self.damaged(block.page_offset(), block.chunks())?;
+        let (groups, data) = self.or_corrupt(block.page_offset(), block.chunks())?;
         Ok((groups, data.to_vec()))
     }
 
     /// Returns the metadata of a block's columns without any I/O. For small inline blocks, the statistics are
     /// computed from the values.
     pub fn summaries(&self, block: &BlockEntry) -> Result<Vec<ColumnSummary>> {
-        let (groups, data) = self.damaged(block.page_offset(), block.chunks())?;
+        let (groups, data) = self.or_corrupt(block.page_offset(), block.chunks())?;
         let mut summaries = Vec::new();
         for group in &groups {
             for column in &group.columns {
@@ -43,7 +43,9 @@ impl<D: Disk> TsmReader<D> {
                 if block.is_inline && statistics.is_none() {
                     let bytes = &data[column.chunk.at..column.chunk.at + column.chunk.length];
                     let dense = decode_present(column, group.rows, bytes);
-                    statistics = statistics_of(Values::of(&self.damaged(block.page_offset(), dense)?));
+                    statistics = compute_statistics(Values::from_column(
+                        &self.or_corrupt(block.page_offset(), dense)?,
+                    ));
                 }
                 summaries.push(ColumnSummary {
                     field: column.shape.field,
@@ -60,29 +62,33 @@ impl<D: Disk> TsmReader<D> {
     ///
     /// Rows in which all selected columns are null may or may not be returned. If the block has none of the
     /// columns, the result is empty.
-    pub async fn read_block(&self, block: &BlockEntry, wanted: Wanted<'_>) -> Result<BlockRows> {
-        self.read_first(std::slice::from_ref(block), wanted).await
+    pub async fn read_block(&self, block: &BlockEntry, selection: ColumnSelection<'_>) -> Result<BlockRows> {
+        self.read_with_prefetch(std::slice::from_ref(block), selection).await
     }
 
     /// Reads the first of `blocks` like [`Self::read_block`]. On a cache miss, also prefetches some of the
     /// others. The blocks must belong to one series and be in order.
-    pub async fn read_first(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<BlockRows> {
+    pub async fn read_with_prefetch(
+        &self,
+        blocks: &[BlockEntry],
+        selection: ColumnSelection<'_>,
+    ) -> Result<BlockRows> {
         let Some(block) = blocks.first() else { return Ok(BlockRows::default()) };
         if block.is_inline {
-            return self.decode_inline(block, wanted);
+            return self.decode_inline(block, selection);
         }
-        let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
-        let chosen = choose(&groups, wanted);
+        let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
+        let chosen = select_columns(&groups, selection);
         if chosen.is_empty() {
             return Ok(BlockRows::default());
         }
-        if block.data_length <= WHOLE_BYTES_MAX && matches!(wanted, Wanted::Fields(_)) {
-            let whole = self.whole(blocks).await?;
-            self.check_wanted(block, &groups, wanted, &whole)?;
+        if block.data_length <= WHOLE_BLOCK_BYTES_MAX && matches!(selection, ColumnSelection::Fields(_)) {
+            let whole = self.load_whole_block(blocks).await?;
+            self.check_selected(block, &groups, selection, &whole)?;
             let decoded = decode_chosen(&chosen, |chunk| Ok(&whole.bytes[chunk.at..chunk.at + chunk.length]));
-            return self.damaged(block.data_at, decoded);
+            return self.or_corrupt(block.data_at, decoded);
         }
-        let chunks = self.fetch(block, &chosen, matches!(wanted, Wanted::Fields(_))).await?;
+        let chunks = self.fetch(block, &chosen, matches!(selection, ColumnSelection::Fields(_))).await?;
         let decoded = decode_chosen(&chosen, |chunk| {
             if chunk.length == 0 {
                 return Ok(&[][..]);
@@ -90,15 +96,15 @@ impl<D: Disk> TsmReader<D> {
             let found = chunks.binary_search_by_key(&chunk.at, |(at, _)| *at);
             found.map(|at| &*chunks[at].1).map_err(|_| DecodeError("block: missing chunk"))
         });
-        self.damaged(block.data_at, decoded)
+        self.or_corrupt(block.data_at, decoded)
     }
 
     /// Returns the data of the first of `blocks`, and prefetches adjacent blocks into the cache. None of the
     /// data is verified yet.
-    async fn whole(&self, blocks: &[BlockEntry]) -> Result<Rc<BlockBytes>> {
+    async fn load_whole_block(&self, blocks: &[BlockEntry]) -> Result<Rc<BlockBytes>> {
         let inner = &*self.inner;
         let first = &blocks[0];
-        if let Some(Cached::Block(block)) = inner.cache.get(inner.cache_file, first.data_at) {
+        if let Some(CacheEntry::Block(block)) = inner.cache.get(inner.cache_file, first.data_at) {
             return Ok(block);
         }
         let mut end = first.data_at + first.data_length;
@@ -106,8 +112,8 @@ impl<D: Disk> TsmReader<D> {
         for next in &blocks[1..] {
             let next_end = next.data_at + next.data_length;
             let is_next =
-                !next.is_inline && next.data_at == end && next_end - first.data_at <= ALONG_BYTES_MAX;
-            if !is_next || inner.cache.has(inner.cache_file, next.data_at) {
+                !next.is_inline && next.data_at == end && next_end - first.data_at <= READ_AHEAD_BYTES_MAX;
+            if !is_next || inner.cache.contains(inner.cache_file, next.data_at) {
                 break;
             }
             (end, count) = (next_end, count + 1);
@@ -116,19 +122,19 @@ impl<D: Disk> TsmReader<D> {
         let mut first_block = None;
         for block in &blocks[..count] {
             let at = (block.data_at - first.data_at) as usize;
-            let whole = BlockBytes::read(&bytes[at..at + block.data_length as usize]);
-            inner.cache.put(inner.cache_file, block.data_at, Cached::Block(whole.clone()));
+            let whole = BlockBytes::unverified(&bytes[at..at + block.data_length as usize]);
+            inner.cache.put(inner.cache_file, block.data_at, CacheEntry::Block(whole.clone()));
             first_block.get_or_insert(whole);
         }
         first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
     }
 
     /// Verifies the selected chunks of a block, skipping those that were verified earlier.
-    fn check_wanted(
+    fn check_selected(
         &self,
         block: &BlockEntry,
         groups: &[GroupChunks],
-        wanted: Wanted<'_>,
+        selection: ColumnSelection<'_>,
         whole: &BlockBytes,
     ) -> Result<()> {
         let check = |number: usize, chunk: &Chunk| {
@@ -141,15 +147,15 @@ impl<D: Disk> TsmReader<D> {
         let mut number = 0;
         for group in groups {
             let times = number;
-            let mut is_wanted = false;
+            let mut is_selected = false;
             for column in &group.columns {
                 number += 1;
-                if wanted.has(column.shape.field) {
-                    is_wanted = true;
+                if selection.contains(column.shape.field) {
+                    is_selected = true;
                     check(number, &column.chunk)?;
                 }
             }
-            if is_wanted {
+            if is_selected {
                 check(times, &group.times)?;
             }
             number += 1;
@@ -162,17 +168,19 @@ impl<D: Disk> TsmReader<D> {
         &self,
         block: &BlockEntry,
         chosen: &[(&GroupChunks, Vec<&ColumnChunk>)],
-        is_cached: bool,
+        should_cache: bool,
     ) -> Result<Vec<(usize, Rc<[u8]>)>> {
         let inner = &*self.inner;
         let mut found = Vec::new();
         let mut missing: Vec<Chunk> = Vec::new();
-        let wanted = chosen.iter().flat_map(|(group, columns)| {
+        let selection = chosen.iter().flat_map(|(group, columns)| {
             std::iter::once(group.times).chain(columns.iter().map(|column| column.chunk))
         });
-        for chunk in wanted.filter(|chunk| chunk.length > 0) {
+        for chunk in selection.filter(|chunk| chunk.length > 0) {
             match inner.cache.get(inner.cache_file, block.data_at + chunk.at as u64) {
-                Some(Cached::Bytes(bytes)) if bytes.len() == chunk.length => found.push((chunk.at, bytes)),
+                Some(CacheEntry::Bytes(bytes)) if bytes.len() == chunk.length => {
+                    found.push((chunk.at, bytes))
+                }
                 _ => missing.push(chunk),
             }
         }
@@ -182,14 +190,14 @@ impl<D: Disk> TsmReader<D> {
             let end = run[run.len() - 1].at + run[run.len() - 1].length;
             let bytes = self.read(block.data_at + start as u64, end - start).await?;
             for chunk in run {
-                let piece = &bytes[chunk.at - start..chunk.at - start + chunk.length];
-                self.check_chunk(block, chunk, piece)?;
-                let piece: Rc<[u8]> = piece.into();
-                if is_cached {
+                let chunk_bytes = &bytes[chunk.at - start..chunk.at - start + chunk.length];
+                self.check_chunk(block, chunk, chunk_bytes)?;
+                let chunk_bytes: Rc<[u8]> = chunk_bytes.into();
+                if should_cache {
                     let offset = block.data_at + chunk.at as u64;
-                    inner.cache.put(inner.cache_file, offset, Cached::Bytes(piece.clone()));
+                    inner.cache.put(inner.cache_file, offset, CacheEntry::Bytes(chunk_bytes.clone()));
                 }
-                found.push((chunk.at, piece));
+                found.push((chunk.at, chunk_bytes));
             }
         }
         found.sort_unstable_by_key(|(at, _)| *at);
@@ -197,7 +205,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     fn check_chunk(&self, block: &BlockEntry, chunk: &Chunk, bytes: &[u8]) -> Result<()> {
-        if chunk.crc.is_some_and(|crc| !checksum::is(bytes, crc)) {
+        if chunk.crc.is_some_and(|crc| !checksum::verify(bytes, crc)) {
             return Err(self.corrupted(block.data_at + chunk.at as u64, "chunk: checksum mismatch"));
         }
         Ok(())
@@ -205,7 +213,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Verifies every chunk of a block, given its data.
     fn check_block(&self, block: &BlockEntry, bytes: &[u8]) -> Result<()> {
-        let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
+        let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
         for group in &groups {
             for chunk in std::iter::once(&group.times).chain(group.columns.iter().map(|column| &column.chunk))
             {
@@ -263,42 +271,65 @@ impl<D: Disk> TsmReader<D> {
 
     /// Decodes as many leading `blocks` as fit in one read, and at least one. The blocks must be in file
     /// order.
-    pub async fn read_blocks(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<Vec<BlockRows>> {
+    pub async fn read_blocks(
+        &self,
+        blocks: &[BlockEntry],
+        selection: ColumnSelection<'_>,
+    ) -> Result<Vec<BlockRows>> {
         let inline = blocks.iter().take_while(|block| block.is_inline);
         let inline: Vec<BlockRows> =
-            inline.map(|block| self.decode_inline(block, wanted)).collect::<Result<_>>()?;
+            inline.map(|block| self.decode_inline(block, selection)).collect::<Result<_>>()?;
         if !inline.is_empty() {
             return Ok(inline);
         }
         let run = self.read_run_bytes(blocks).await?;
-        run.iter().zip(blocks).map(|(bytes, block)| self.decode_block(block, bytes, wanted)).collect()
+        run.iter().zip(blocks).map(|(bytes, block)| self.decode_block(block, bytes, selection)).collect()
     }
 
     /// Decodes an inline block.
-    pub(super) fn decode_inline(&self, block: &BlockEntry, wanted: Wanted<'_>) -> Result<BlockRows> {
-        let (groups, bytes) = self.damaged(block.page_offset(), block.chunks())?;
-        let decoded = decode_chosen(&choose(&groups, wanted), |chunk| {
+    pub(super) fn decode_inline(
+        &self,
+        block: &BlockEntry,
+        selection: ColumnSelection<'_>,
+    ) -> Result<BlockRows> {
+        let (groups, bytes) = self.or_corrupt(block.page_offset(), block.chunks())?;
+        let decoded = decode_chosen(&select_columns(&groups, selection), |chunk| {
             bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
-        self.damaged(block.page_offset(), decoded)
+        self.or_corrupt(block.page_offset(), decoded)
     }
 
     /// Decodes a block from its already verified data.
-    pub fn decode_block(&self, block: &BlockEntry, bytes: &[u8], wanted: Wanted<'_>) -> Result<BlockRows> {
-        let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
-        let decoded = decode_chosen(&choose(&groups, wanted), |chunk| {
+    pub fn decode_block(
+        &self,
+        block: &BlockEntry,
+        bytes: &[u8],
+        selection: ColumnSelection<'_>,
+    ) -> Result<BlockRows> {
+        let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
+        let decoded = decode_chosen(&select_columns(&groups, selection), |chunk| {
             bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
-        self.damaged(if block.is_inline { block.page_offset() } else { block.data_at }, decoded)
+        self.or_corrupt(if block.is_inline { block.page_offset() } else { block.data_at }, decoded)
     }
 }
 
 /// Returns the groups that contain selected columns, each with those columns.
-fn choose<'a>(groups: &'a [GroupChunks], wanted: Wanted<'_>) -> Vec<(&'a GroupChunks, Vec<&'a ColumnChunk>)> {
+fn select_columns<'a>(
+    groups: &'a [GroupChunks],
+    selection: ColumnSelection<'_>,
+) -> Vec<(&'a GroupChunks, Vec<&'a ColumnChunk>)> {
     groups
         .iter()
         .map(|group| {
-            (group, group.columns.iter().filter(|column| wanted.has(column.shape.field)).collect::<Vec<_>>())
+            (
+                group,
+                group
+                    .columns
+                    .iter()
+                    .filter(|column| selection.contains(column.shape.field))
+                    .collect::<Vec<_>>(),
+            )
         })
         .filter(|(_, columns)| !columns.is_empty())
         .collect()

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::{RestOfBlocks, SeriesEntry, TsmReader, UnlistedBlocks};
+use super::{Continuation, LazyBlockList, SeriesEntry, TsmReader};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::TimeRange;
@@ -13,14 +13,14 @@ use crate::tsm::index::IndexPage;
 /// A cursor over the series of a file, in key order. It holds its own handle to the file.
 pub struct SeriesCursor<D: Disk> {
     reader: TsmReader<D>,
-    is_cached: bool,
+    use_cache: bool,
     /// Prefetched pages, starting with the next one.
-    ahead: VecDeque<Rc<IndexPage>>,
+    prefetched: VecDeque<Rc<IndexPage>>,
     page_at: usize,
     page: Option<Rc<IndexPage>>,
     /// The byte offset and index of the next series within the page.
     at: usize,
-    in_page: u32,
+    index_in_page: u32,
     key: Vec<u8>,
     from: Vec<u8>,
     time: TimeRange,
@@ -28,20 +28,20 @@ pub struct SeriesCursor<D: Disk> {
 
 impl<D: Disk> TsmReader<D> {
     /// Returns a cursor over all series that reads each page once and bypasses the block cache.
-    pub fn walk(&self) -> SeriesCursor<D> {
-        SeriesCursor { is_cached: false, ..self.cursor(b"") }
+    pub fn uncached_cursor(&self) -> SeriesCursor<D> {
+        SeriesCursor { use_cache: false, ..self.cursor(b"") }
     }
 
     /// Returns a cursor that starts at the first series whose key is at least `from`.
     pub fn cursor(&self, from: &[u8]) -> SeriesCursor<D> {
         SeriesCursor {
-            is_cached: true,
-            ahead: VecDeque::new(),
+            use_cache: true,
+            prefetched: VecDeque::new(),
             reader: self.clone(),
             page_at: self.inner.top.page_for(from),
             page: None,
             at: 0,
-            in_page: 0,
+            index_in_page: 0,
             key: Vec::new(),
             from: from.to_vec(),
             time: TimeRange::ALL,
@@ -76,7 +76,7 @@ impl<D: Disk> SeriesCursor<D> {
     /// Reads the next series into `series`, reusing its buffers. Returns false at the end.
     pub async fn next_into(&mut self, series: &mut SeriesEntry) -> Result<bool> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(false) };
-        self.list(&page, entries, series).await?;
+        self.list_blocks(&page, entries, series).await?;
         Ok(true)
     }
 
@@ -88,23 +88,24 @@ impl<D: Disk> SeriesCursor<D> {
 
     /// Reads the next series' key and position into `series`, and returns its block entries undecoded.
     /// Returns `None` at the end.
-    pub async fn next_unlisted(&mut self, series: &mut SeriesEntry) -> Result<Option<UnlistedBlocks>> {
+    pub async fn next_lazy(&mut self, series: &mut SeriesEntry) -> Result<Option<LazyBlockList>> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(None) };
-        let rest = if entries.end < page.series_end() { None } else { self.skip_rest(series).await? };
-        Ok(Some(UnlistedBlocks { page, entries, rest }))
+        let rest =
+            if entries.end < page.series_end() { None } else { self.skip_continuation(series).await? };
+        Ok(Some(LazyBlockList { page, entries, rest }))
     }
 
     /// Skips the remaining entries of the last series in the current page. Returns their location if the
     /// series continues in later pages.
-    async fn skip_rest(&mut self, series: &SeriesEntry) -> Result<Option<Rc<RestOfBlocks>>> {
+    async fn skip_continuation(&mut self, series: &SeriesEntry) -> Result<Option<Rc<Continuation>>> {
         let pages = &self.reader.inner.top.pages;
-        let goes_on = |at: usize| pages.get(at).is_some_and(|page| page.continues);
+        let continues = |at: usize| pages.get(at).is_some_and(|page| page.continues);
         let first = self.page_at + 1;
-        if !goes_on(first) {
+        if !continues(first) {
             return Ok(None);
         }
         let mut last = first;
-        while pages[last].series == 0 && goes_on(last + 1) {
+        while pages[last].series == 0 && continues(last + 1) {
             last += 1;
         }
         while self.page_at < last {
@@ -112,15 +113,15 @@ impl<D: Disk> SeriesCursor<D> {
         }
         let between = first..last;
         let Some(page) = self.load().await? else { return Ok(None) };
-        let (entries, next) = self.step_on(&page, series)?;
-        (self.at, self.in_page) = (next, 1);
-        Ok(Some(Rc::new(RestOfBlocks { between, page, entries })))
+        let (entries, next) = self.step_continuation(&page, series)?;
+        (self.at, self.index_in_page) = (next, 1);
+        Ok(Some(Rc::new(Continuation { between, page, entries })))
     }
 
     /// Reads the continuation of `series` at the start of a newly loaded page. Returns the byte range of its
     /// entries and the offset of the next series.
-    fn step_on(&mut self, page: &IndexPage, series: &SeriesEntry) -> Result<(Range<usize>, usize)> {
-        let step = self.reader.damaged(page.offset, page.step(self.at, &mut self.key))?;
+    fn step_continuation(&mut self, page: &IndexPage, series: &SeriesEntry) -> Result<(Range<usize>, usize)> {
+        let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
         step.filter(|_| self.key == series.key)
             .ok_or_else(|| self.reader.corrupted(page.offset, "index page: continuation key mismatch"))
     }
@@ -131,13 +132,13 @@ impl<D: Disk> SeriesCursor<D> {
         series.blocks.clear();
         loop {
             let Some(page) = self.load().await? else { return Ok(None) };
-            let step = self.reader.damaged(page.offset, page.step(self.at, &mut self.key))?;
+            let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
             let Some((entries, next)) = step else {
                 self.next_page();
                 continue;
             };
-            let position = page.first_position + self.in_page;
-            (self.at, self.in_page) = (next, self.in_page + 1);
+            let position = page.first_position + self.index_in_page;
+            (self.at, self.index_in_page) = (next, self.index_in_page + 1);
             if self.key < self.from {
                 continue;
             }
@@ -148,19 +149,19 @@ impl<D: Disk> SeriesCursor<D> {
         }
     }
 
-    async fn list(
+    async fn list_blocks(
         &mut self,
         page: &Rc<IndexPage>,
         entries: Range<usize>,
         series: &mut SeriesEntry,
     ) -> Result<()> {
         let is_last = entries.end >= page.series_end();
-        self.reader.damaged(page.offset, page.blocks(entries, &mut series.blocks))?;
-        if is_last { self.go_on(series).await } else { Ok(()) }
+        self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
+        if is_last { self.list_continuation(series).await } else { Ok(()) }
     }
 
     /// Appends the blocks of a series that continues in the following pages.
-    async fn go_on(&mut self, series: &mut SeriesEntry) -> Result<()> {
+    async fn list_continuation(&mut self, series: &mut SeriesEntry) -> Result<()> {
         self.next_page();
         loop {
             let pages = &self.reader.inner.top.pages;
@@ -174,9 +175,9 @@ impl<D: Disk> SeriesCursor<D> {
                 continue;
             }
             let Some(page) = self.load().await? else { return Ok(()) };
-            let (entries, next) = self.step_on(&page, series)?;
-            self.reader.damaged(page.offset, page.blocks(entries, &mut series.blocks))?;
-            (self.at, self.in_page) = (next, 1);
+            let (entries, next) = self.step_continuation(&page, series)?;
+            self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
+            (self.at, self.index_in_page) = (next, 1);
             if next < page.series_end() {
                 return Ok(());
             }
@@ -186,10 +187,10 @@ impl<D: Disk> SeriesCursor<D> {
 
     async fn skip_to(&mut self, position: u32) -> Result<()> {
         let Some(page) = self.load().await? else { return Ok(()) };
-        while page.first_position + self.in_page < position {
-            let step = self.reader.damaged(page.offset, page.step(self.at, &mut self.key))?;
+        while page.first_position + self.index_in_page < position {
+            let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
             let Some((_, next)) = step else { break };
-            (self.at, self.in_page) = (next, self.in_page + 1);
+            (self.at, self.index_in_page) = (next, self.index_in_page + 1);
         }
         Ok(())
     }
@@ -199,11 +200,11 @@ impl<D: Disk> SeriesCursor<D> {
             if self.page_at >= self.reader.inner.top.pages.len() {
                 return Ok(None);
             }
-            let page = match self.is_cached {
+            let page = match self.use_cache {
                 true => self.reader.page(self.page_at).await?,
                 false => self.read_ahead().await?,
             };
-            (self.at, self.in_page) = (page.series_start(), 0);
+            (self.at, self.index_in_page) = (page.series_start(), 0);
             self.key.clear();
             self.page = Some(page);
         }
@@ -211,10 +212,10 @@ impl<D: Disk> SeriesCursor<D> {
     }
 
     async fn read_ahead(&mut self) -> Result<Rc<IndexPage>> {
-        if self.ahead.is_empty() {
-            self.ahead = self.reader.read_pages(self.page_at).await?;
+        if self.prefetched.is_empty() {
+            self.prefetched = self.reader.read_pages(self.page_at).await?;
         }
-        match self.ahead.pop_front() {
+        match self.prefetched.pop_front() {
             Some(page) => Ok(page),
             None => self.reader.read_page(self.page_at).await,
         }
@@ -223,7 +224,7 @@ impl<D: Disk> SeriesCursor<D> {
     fn next_page(&mut self) {
         // The page was skipped without being loaded, so discard its prefetched copy.
         if self.page.take().is_none() {
-            self.ahead.pop_front();
+            self.prefetched.pop_front();
         }
         self.page_at += 1;
     }

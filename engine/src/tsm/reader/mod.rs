@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::block_cache::{BlockCache, Cached};
+use super::block_cache::{BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC};
 use super::index::{BlockEntry, IndexPage, NewestBlocks, TopLevel, decompress_page};
 use super::key_set::{KeySet, KeySets};
@@ -26,7 +26,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{FieldType, TimeRange};
 use crate::postings::{self, Positions};
-use crate::task::yield_budget::Pace;
+use crate::task::yield_budget::YieldBudget;
 
 pub use cursor::SeriesCursor;
 pub use tag_values::TagValues;
@@ -62,7 +62,7 @@ struct Inner<D: Disk> {
 
 impl<D: Disk> Drop for Inner<D> {
     fn drop(&mut self) {
-        self.cache.forget_file(self.cache_file);
+        self.cache.evict_file(self.cache_file);
     }
 }
 
@@ -80,16 +80,16 @@ pub struct SeriesEntry {
 /// A series' block entries, still encoded in their index pages. It is cheap to clone and keeps up to two
 /// pages in memory.
 #[derive(Debug, Clone)]
-pub struct UnlistedBlocks {
+pub struct LazyBlockList {
     page: Rc<IndexPage>,
     entries: Range<usize>,
     /// Set if the entries continue in later pages.
-    rest: Option<Rc<RestOfBlocks>>,
+    rest: Option<Rc<Continuation>>,
 }
 
 /// The block entries of a series that follow the page in which it starts.
 #[derive(Debug)]
-struct RestOfBlocks {
+struct Continuation {
     /// Indexes of the intermediate pages, which contain only this series.
     between: Range<usize>,
     /// The page in which the series ends.
@@ -97,12 +97,12 @@ struct RestOfBlocks {
     entries: Range<usize>,
 }
 
-impl UnlistedBlocks {
+impl LazyBlockList {
     /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
     pub fn bytes(&self) -> usize {
-        let part_of = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
-        let rest = self.rest.as_ref().map_or(0, |rest| size_of::<RestOfBlocks>() + part_of(&rest.page));
-        part_of(&self.page) + rest
+        let share_of = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
+        let rest = self.rest.as_ref().map_or(0, |rest| size_of::<Continuation>() + share_of(&rest.page));
+        share_of(&self.page) + rest
     }
 }
 
@@ -119,7 +119,7 @@ pub struct ColumnSummary {
 
 /// Selects the columns to read from a block.
 #[derive(Debug, Clone, Copy)]
-pub enum Wanted<'a> {
+pub enum ColumnSelection<'a> {
     /// All columns. Intended for compaction, so the data is not added to the block cache.
     All,
     /// The given fields, which must be in ascending order. Columns are returned in block order, and fields
@@ -127,8 +127,8 @@ pub enum Wanted<'a> {
     Fields(&'a [FieldId]),
 }
 
-impl Wanted<'_> {
-    fn has(&self, field: FieldId) -> bool {
+impl ColumnSelection<'_> {
+    fn contains(&self, field: FieldId) -> bool {
         match self {
             Self::All => true,
             Self::Fields(fields) => fields.binary_search(&field).is_ok(),
@@ -164,7 +164,7 @@ impl<D: Disk> TsmReader<D> {
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;
         let corrupted = |offset, what: DecodeError| {
-            cache.note_damage(path);
+            cache.record_corruption(path);
             Error::Corrupted { file: path.to_owned(), offset, what: what.0.to_owned() }
         };
         let length = file.length().await?;
@@ -182,7 +182,7 @@ impl<D: Disk> TsmReader<D> {
             read = file.read_at(section.offset, section.length as usize).await?;
             &read
         };
-        if top.len() != section.length as usize || !checksum::is(top, section.crc) {
+        if top.len() != section.length as usize || !checksum::verify(top, section.crc) {
             return Err(corrupted(section.offset, DecodeError("top-level index: checksum mismatch")));
         }
         let top = TopLevel::take(top, length).map_err(|what| corrupted(section.offset, what))?;
@@ -212,11 +212,11 @@ impl<D: Disk> TsmReader<D> {
 
     /// Records the file as corrupt and returns the corresponding error.
     pub fn corrupted(&self, offset: u64, what: &str) -> Error {
-        self.inner.cache.note_damage(&self.inner.path);
+        self.inner.cache.record_corruption(&self.inner.path);
         Error::Corrupted { file: self.inner.path.clone(), offset, what: what.to_owned() }
     }
 
-    fn damaged<T>(&self, offset: u64, result: Result<T, DecodeError>) -> Result<T> {
+    fn or_corrupt<T>(&self, offset: u64, result: Result<T, DecodeError>) -> Result<T> {
         result.map_err(|what| self.corrupted(offset, what.0))
     }
 
@@ -230,7 +230,7 @@ impl<D: Disk> TsmReader<D> {
 
     async fn read_checked(&self, offset: u64, length: u32, crc: u32, what: &str) -> Result<Vec<u8>> {
         let bytes = self.read(offset, length as usize).await?;
-        if !checksum::is(&bytes, crc) {
+        if !checksum::verify(&bytes, crc) {
             return Err(self.corrupted(offset, &format!("{what}: checksum mismatch")));
         }
         Ok(bytes)
@@ -241,11 +241,11 @@ impl<D: Disk> TsmReader<D> {
     async fn page(&self, at: usize) -> Result<Rc<IndexPage>> {
         let inner = &*self.inner;
         let entry = &inner.top.pages[at];
-        if let Some(Cached::Page(page)) = inner.cache.get(inner.cache_file, entry.offset) {
+        if let Some(CacheEntry::Page(page)) = inner.cache.get(inner.cache_file, entry.offset) {
             return Ok(page);
         }
         let page = self.read_page(at).await?;
-        inner.cache.put(inner.cache_file, entry.offset, Cached::Page(page.clone()));
+        inner.cache.put(inner.cache_file, entry.offset, CacheEntry::Page(page.clone()));
         Ok(page)
     }
 
@@ -280,11 +280,11 @@ impl<D: Disk> TsmReader<D> {
     /// Verifies, decompresses and parses an index page.
     fn check_page(&self, at: usize, bytes: Vec<u8>) -> Result<Rc<IndexPage>> {
         let entry = &self.inner.top.pages[at];
-        if !checksum::is(&bytes, entry.crc) {
+        if !checksum::verify(&bytes, entry.crc) {
             return Err(self.corrupted(entry.offset, "index page: checksum mismatch"));
         }
-        let bytes = self.damaged(entry.offset, decompress_page(bytes, entry.raw_length))?;
-        let page = self.damaged(entry.offset, IndexPage::new(bytes, entry.offset))?;
+        let bytes = self.or_corrupt(entry.offset, decompress_page(bytes, entry.raw_length))?;
+        let page = self.or_corrupt(entry.offset, IndexPage::new(bytes, entry.offset))?;
         if page.first_position != entry.first_position
             || page.series != entry.series + u32::from(entry.continues)
         {
@@ -295,10 +295,10 @@ impl<D: Disk> TsmReader<D> {
 
     /// Decodes a series' block entries. Intermediate pages outside `time` are skipped, but individual blocks
     /// are not filtered.
-    pub async fn list(&self, unlisted: &UnlistedBlocks, time: TimeRange) -> Result<Vec<BlockEntry>> {
+    pub async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
         let mut blocks = Vec::new();
-        let UnlistedBlocks { page, entries, rest } = unlisted;
-        self.damaged(page.offset, page.blocks(entries.clone(), &mut blocks))?;
+        let LazyBlockList { page, entries, rest } = lazy;
+        self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
         let Some(rest) = rest else { return Ok(blocks) };
         for at in rest.between.clone() {
             let entry = &self.inner.top.pages[at];
@@ -307,33 +307,33 @@ impl<D: Disk> TsmReader<D> {
             }
             let page = self.page(at).await?;
             let mut key = Vec::new();
-            let step = self.damaged(page.offset, page.step(page.series_start(), &mut key))?;
+            let step = self.or_corrupt(page.offset, page.step(page.series_start(), &mut key))?;
             let Some((entries, _)) = step.filter(|_| key == entry.key) else {
                 return Err(self.corrupted(page.offset, "index page: continuation key mismatch"));
             };
-            self.damaged(page.offset, page.blocks(entries, &mut blocks))?;
+            self.or_corrupt(page.offset, page.blocks(entries, &mut blocks))?;
         }
-        self.damaged(rest.page.offset, rest.page.blocks(rest.entries.clone(), &mut blocks))?;
+        self.or_corrupt(rest.page.offset, rest.page.blocks(rest.entries.clone(), &mut blocks))?;
         Ok(blocks)
     }
 
     /// Returns the newest blocks that overlap `time`, enough to total `rows` rows. It may return more blocks
     /// than necessary.
-    pub async fn list_newest(
+    pub async fn list_newest_blocks(
         &self,
-        unlisted: &UnlistedBlocks,
+        lazy: &LazyBlockList,
         time: TimeRange,
         rows: usize,
     ) -> Result<NewestBlocks> {
-        let UnlistedBlocks { page, entries, rest } = unlisted;
+        let LazyBlockList { page, entries, rest } = lazy;
         let Some(rest) = rest else {
-            return self.damaged(page.offset, page.newest_blocks(entries.clone(), time, rows));
+            return self.or_corrupt(page.offset, page.newest_blocks(entries.clone(), time, rows));
         };
         let newest =
-            self.damaged(rest.page.offset, rest.page.newest_blocks(rest.entries.clone(), time, rows))?;
+            self.or_corrupt(rest.page.offset, rest.page.newest_blocks(rest.entries.clone(), time, rows))?;
         let found: usize = newest.blocks.iter().map(|block| block.rows as usize).sum();
         if found < rows || newest.blocks.is_empty() {
-            return Ok(NewestBlocks { blocks: self.list(unlisted, time).await?, older: None });
+            return Ok(NewestBlocks { blocks: self.list_blocks(lazy, time).await?, older: None });
         }
         // The blocks in all earlier pages are older than the ones found.
         let start = self.inner.top.pages[rest.between.start - 1].min_time;
@@ -348,8 +348,8 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Caches the fingerprint computed by a scan over all series of a measurement.
-    pub fn keep_key_set(&self, measurement: &[u8], set: KeySet) {
-        self.inner.key_sets.keep(measurement, set);
+    pub fn cache_key_set(&self, measurement: &[u8], set: KeySet) {
+        self.inner.key_sets.insert(measurement, set);
     }
 
     /// Returns the series keys at `positions`, which must be ascending. Reads each page once.
@@ -361,16 +361,17 @@ impl<D: Disk> TsmReader<D> {
                 return Err(Error::Invalid(format!("BUG: no series {position} in {}", self.inner.path)));
             };
             let page = self.page(page_at).await?;
-            let (mut at, mut in_page, mut key) = (page.series_start(), page.first_position, Vec::new());
+            let (mut at, mut current_position, mut key) =
+                (page.series_start(), page.first_position, Vec::new());
             let before = rest.len();
             while let Some(&wanted) = rest.first()
-                && let Some((_, next)) = self.damaged(page.offset, page.step(at, &mut key))?
+                && let Some((_, next)) = self.or_corrupt(page.offset, page.step(at, &mut key))?
             {
-                if in_page == wanted {
+                if current_position == wanted {
                     keys.push(key.clone());
                     rest = &rest[1..];
                 }
-                in_page += 1;
+                current_position += 1;
                 at = next;
             }
             if rest.len() == before {
@@ -389,7 +390,7 @@ impl<D: Disk> TsmReader<D> {
         }
         let section = self.inner.footer.schema;
         let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
-        let schema = Rc::new(self.damaged(section.offset, Schema::take(&bytes, section.offset))?);
+        let schema = Rc::new(self.or_corrupt(section.offset, Schema::take(&bytes, section.offset))?);
         // Another task may have loaded the schema first, in which case its copy is retained.
         let _ = self.inner.schema.set(schema.clone());
         Ok(schema)
@@ -398,12 +399,12 @@ impl<D: Disk> TsmReader<D> {
     async fn tag_page(&self, schema: &Schema, at: usize) -> Result<Rc<TagPage>> {
         let inner = &*self.inner;
         let entry = &schema.tag_pages[at];
-        if let Some(Cached::TagPage(page)) = inner.cache.get(inner.cache_file, entry.offset) {
+        if let Some(CacheEntry::TagPage(page)) = inner.cache.get(inner.cache_file, entry.offset) {
             return Ok(page);
         }
         let bytes = self.read_checked(entry.offset, entry.length, entry.crc, "tag page").await?;
         let page = Rc::new(TagPage::new(bytes));
-        inner.cache.put(inner.cache_file, entry.offset, Cached::TagPage(page.clone()));
+        inner.cache.put(inner.cache_file, entry.offset, CacheEntry::TagPage(page.clone()));
         Ok(page)
     }
 
@@ -413,9 +414,9 @@ impl<D: Disk> TsmReader<D> {
         let start = schema.tag_pages[at].offset;
         let mut end = start;
         let follows = |page: &&TagPageEntry| {
-            let begins = page.offset == end;
+            let is_contiguous = page.offset == end;
             end += u64::from(page.length);
-            begins && (page.offset == start || end - start <= PAGES_BYTES_MAX)
+            is_contiguous && (page.offset == start || end - start <= PAGES_BYTES_MAX)
         };
         let pages: Vec<&TagPageEntry> = schema.tag_pages[at..].iter().take_while(follows).collect();
         let length = pages.iter().map(|page| page.length as usize).sum();
@@ -423,12 +424,12 @@ impl<D: Disk> TsmReader<D> {
         let mut rest = bytes.as_slice();
         let mut read = Vec::with_capacity(pages.len());
         for page in pages {
-            let (bytes, behind) = rest.split_at(page.length as usize);
-            if !checksum::is(bytes, page.crc) {
+            let (bytes, tail) = rest.split_at(page.length as usize);
+            if !checksum::verify(bytes, page.crc) {
                 return Err(self.corrupted(page.offset, "tag page: checksum mismatch"));
             }
             read.push(bytes.to_vec());
-            rest = behind;
+            rest = tail;
         }
         Ok(read)
     }
@@ -444,8 +445,8 @@ impl<D: Disk> TsmReader<D> {
     ) -> Result<u64> {
         let (mut positions, mut sum) = (Vec::new(), 0);
         let visited = visit_page(page, |key, bytes| {
-            let key = TagKey::take_apart(key)?;
-            if !schema.has(&key) {
+            let key = TagKey::parse(key)?;
+            if !schema.contains(&key) {
                 return Err(DecodeError("tag page: unknown tag key"));
             }
             positions.clear();
@@ -453,7 +454,7 @@ impl<D: Disk> TsmReader<D> {
             sum += visit(key, &positions);
             Ok(true)
         });
-        self.damaged(schema.tag_pages[at].offset, visited)?;
+        self.or_corrupt(schema.tag_pages[at].offset, visited)?;
         Ok(sum)
     }
 
@@ -461,25 +462,25 @@ impl<D: Disk> TsmReader<D> {
     pub async fn measurement_positions(&self, measurement: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
         let Some(number) = schema.measurement(measurement) else { return Ok(Vec::new()) };
-        self.positions_of(&schema, &key_prefix(number, None)).await
+        self.find_postings(&schema, &key_prefix(number, None)).await
     }
 
     /// Returns the positions of the series that have exactly this tag value.
     pub async fn tag_positions(&self, measurement: &[u8], key: &[u8], value: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
         let Some(prefix) = tag_prefix(&schema, measurement, key) else { return Ok(Vec::new()) };
-        self.positions_of(&schema, &[&prefix[..], value].concat()).await
+        self.find_postings(&schema, &[&prefix[..], value].concat()).await
     }
 
-    async fn positions_of(&self, schema: &Schema, wanted: &[u8]) -> Result<Positions> {
+    async fn find_postings(&self, schema: &Schema, key: &[u8]) -> Result<Positions> {
         let mut positions = Vec::new();
-        let at = schema.tag_pages.partition_point(|page| page.first_key.as_slice() <= wanted);
+        let at = schema.tag_pages.partition_point(|page| page.first_key.as_slice() <= key);
         let Some(at) = at.checked_sub(1) else { return Ok(positions) };
         let page = self.tag_page(schema, at).await?;
         let offset = schema.tag_pages[at].offset;
-        if let Some(bytes) = self.damaged(offset, page.find(wanted))? {
+        if let Some(bytes) = self.or_corrupt(offset, page.find(key))? {
             let series = self.meta().series;
-            self.damaged(offset, EncodedPositions { bytes, series }.decode(&mut positions))?;
+            self.or_corrupt(offset, EncodedPositions { bytes, series }.decode(&mut positions))?;
         }
         Ok(positions)
     }
@@ -488,12 +489,12 @@ impl<D: Disk> TsmReader<D> {
 
     /// Verifies one index page and all of its blocks, bypassing the block cache. Returns the number of bytes
     /// read.
-    pub async fn verify_page(&self, at: usize, pace: &Pace) -> Result<u64> {
+    pub async fn verify_page(&self, at: usize, pace: &YieldBudget) -> Result<u64> {
         let page = self.read_page(at).await?;
         let mut read = page.bytes.len() as u64;
         let (mut from, mut key, mut series, mut blocks) = (page.series_start(), Vec::new(), 0, Vec::new());
-        while let Some((entries, next)) = self.damaged(page.offset, page.step(from, &mut key))? {
-            self.damaged(page.offset, page.blocks(entries, &mut blocks))?;
+        while let Some((entries, next)) = self.or_corrupt(page.offset, page.step(from, &mut key))? {
+            self.or_corrupt(page.offset, page.blocks(entries, &mut blocks))?;
             from = next;
             series += 1;
         }
@@ -503,16 +504,16 @@ impl<D: Disk> TsmReader<D> {
         let mut rest = blocks.as_slice();
         while let Some(first) = rest.first() {
             if first.is_inline {
-                let decoded = self.decode_inline(first, Wanted::All)?;
-                pace.spent((decoded.times.len() * (1 + decoded.columns.len())) as u64).await;
+                let decoded = self.decode_inline(first, ColumnSelection::All)?;
+                pace.consume((decoded.times.len() * (1 + decoded.columns.len())) as u64).await;
                 rest = &rest[1..];
                 continue;
             }
             let run = self.read_run_bytes(rest).await?;
             for (bytes, block) in run.iter().zip(rest) {
-                let decoded = self.decode_block(block, bytes, Wanted::All)?;
+                let decoded = self.decode_block(block, bytes, ColumnSelection::All)?;
                 read += block.data_length;
-                pace.spent(block.data_length + (decoded.times.len() * (1 + decoded.columns.len())) as u64)
+                pace.consume(block.data_length + (decoded.times.len() * (1 + decoded.columns.len())) as u64)
                     .await;
             }
             rest = &rest[run.len()..];
@@ -527,7 +528,7 @@ impl<D: Disk> TsmReader<D> {
         }
         let section = self.inner.footer.schema;
         let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
-        let schema = self.damaged(section.offset, Schema::take(&bytes, section.offset))?;
+        let schema = self.or_corrupt(section.offset, Schema::take(&bytes, section.offset))?;
         let mut read = (MAGIC.len() + bytes.len()) as u64;
         let mut positions = Vec::new();
         for page in &schema.tag_pages {
@@ -538,7 +539,7 @@ impl<D: Disk> TsmReader<D> {
                 EncodedPositions { bytes, series: self.meta().series }.decode(&mut positions)?;
                 Ok(true)
             });
-            self.damaged(page.offset, visited)?;
+            self.or_corrupt(page.offset, visited)?;
         }
         Ok(read)
     }
@@ -547,7 +548,7 @@ impl<D: Disk> TsmReader<D> {
     pub async fn verify(&self) -> Result<()> {
         self.verify_sections().await?;
         for at in 0..self.page_count() {
-            self.verify_page(at, &Pace::new()).await?;
+            self.verify_page(at, &YieldBudget::new()).await?;
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl<D: Disk> TagValues<D> {
                 continue;
             }
             let step = self.step();
-            if self.damaged(step)? {
+            if self.or_corrupt(step)? {
                 break;
             }
         }
@@ -78,7 +78,7 @@ impl<D: Disk> TagValues<D> {
     pub fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
         let series = self.reader.meta().series;
-        self.damaged(EncodedPositions { bytes, series }.decode(out))
+        self.or_corrupt(EncodedPositions { bytes, series }.decode(out))
     }
 
     /// Advances to the page's next entry and returns whether it belongs to the tag key. After the key's last
@@ -95,8 +95,8 @@ impl<D: Disk> TagValues<D> {
         Ok(head == self.prefix)
     }
 
-    fn damaged<T>(&self, result: Result<T, DecodeError>) -> Result<T> {
+    fn or_corrupt<T>(&self, result: Result<T, DecodeError>) -> Result<T> {
         let page = self.next_page.saturating_sub(1);
-        self.reader.damaged(self.schema.tag_pages.get(page).map_or(0, |page| page.offset), result)
+        self.reader.or_corrupt(self.schema.tag_pages.get(page).map_or(0, |page| page.offset), result)
     }
 }

@@ -17,7 +17,7 @@ use super::{BoxStream, Connecting, Connector, Listener, Peer, Stream};
 
 mod network;
 
-use network::Road;
+use network::Link;
 
 pub use network::{HostConnector, Network};
 
@@ -28,7 +28,7 @@ const PIPE_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
     /// Each read or write transfers a random number of bytes, from 1 to this.
-    pub piece_bytes_max: usize,
+    pub chunk_bytes_max: usize,
     /// Percentage of polls that spuriously return `Pending`.
     pub delay_percent: u64,
     /// Cuts the connection once this many bytes have been sent in one direction.
@@ -37,14 +37,14 @@ pub struct Faults {
 
 impl Default for Faults {
     fn default() -> Self {
-        Self { piece_bytes_max: 16 << 10, delay_percent: 20, cut_after_bytes: None }
+        Self { chunk_bytes_max: 16 << 10, delay_percent: 20, cut_after_bytes: None }
     }
 }
 
 #[derive(Default)]
 struct Direction {
     bytes: VecDeque<u8>,
-    passed: u64,
+    bytes_sent: u64,
     is_closed: bool,
     is_cut: bool,
     reader: Option<Waker>,
@@ -62,7 +62,7 @@ impl Direction {
 struct Wire {
     directions: [Direction; 2],
     /// The network link for each direction.
-    roads: Option<[Rc<Road>; 2]>,
+    links: Option<[Rc<Link>; 2]>,
     faults: Faults,
     random: u64,
 }
@@ -77,17 +77,17 @@ impl Wire {
         z ^ (z >> 31)
     }
 
-    fn delays(&mut self) -> bool {
+    fn should_delay(&mut self) -> bool {
         self.random() % 100 < self.faults.delay_percent
     }
 
     fn is_open(&self, direction: usize, cx: &Context<'_>) -> bool {
-        self.roads.as_ref().is_none_or(|roads| roads[direction].is_open(cx))
+        self.links.as_ref().is_none_or(|links| links[direction].is_open(cx))
     }
 
-    fn piece(&mut self, wanted: usize) -> usize {
-        let most = self.faults.piece_bytes_max.max(1) as u64;
-        wanted.min((self.random() % most) as usize + 1)
+    fn chunk_len(&mut self, wanted: usize) -> usize {
+        let max_len = self.faults.chunk_bytes_max.max(1) as u64;
+        wanted.min((self.random() % max_len) as usize + 1)
     }
 }
 
@@ -104,8 +104,8 @@ pub fn pair(seed: u64, faults: Faults) -> (Pipe, Pipe) {
     pair_over(seed, faults, None)
 }
 
-fn pair_over(seed: u64, faults: Faults, roads: Option<[Rc<Road>; 2]>) -> (Pipe, Pipe) {
-    let wire = Rc::new(RefCell::new(Wire { directions: Default::default(), roads, faults, random: seed }));
+fn pair_over(seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> (Pipe, Pipe) {
+    let wire = Rc::new(RefCell::new(Wire { directions: Default::default(), links, faults, random: seed }));
     let client = Pipe { wire: Rc::clone(&wire), side: 0, peer: Peer::Simulated(seed) };
     (client, Pipe { wire, side: 1, peer: Peer::Simulated(seed) })
 }
@@ -149,14 +149,14 @@ impl Stream for Pipe {
 impl AsyncRead for Pipe {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut wire = self.wire.borrow_mut();
-        if wire.delays() {
+        if wire.should_delay() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         if !wire.is_open(1 - self.side, cx) {
             return Poll::Pending;
         }
-        let most = wire.piece(buffer.len());
+        let max_len = wire.chunk_len(buffer.len());
         let from = &mut wire.directions[1 - self.side];
         if from.is_cut {
             return Poll::Ready(Err(reset()));
@@ -168,7 +168,7 @@ impl AsyncRead for Pipe {
             from.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = most.min(from.bytes.len());
+        let count = max_len.min(from.bytes.len());
         for (slot, byte) in buffer.iter_mut().zip(from.bytes.drain(..count)) {
             *slot = byte;
         }
@@ -180,28 +180,28 @@ impl AsyncRead for Pipe {
 impl AsyncWrite for Pipe {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         let mut wire = self.wire.borrow_mut();
-        if wire.delays() {
+        if wire.should_delay() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let most = wire.piece(buffer.len());
+        let max_len = wire.chunk_len(buffer.len());
         let cut_after = wire.faults.cut_after_bytes;
         let to = &mut wire.directions[self.side];
         if to.is_cut || to.is_closed {
             return Poll::Ready(Err(reset()));
         }
-        let room = PIPE_BYTES_MAX - to.bytes.len();
-        if room == 0 {
+        let free_bytes = PIPE_BYTES_MAX - to.bytes.len();
+        if free_bytes == 0 {
             to.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = most.min(room);
+        let count = max_len.min(free_bytes);
         to.bytes.extend(&buffer[..count]);
-        to.passed += count as u64;
-        let cuts = cut_after.is_some_and(|after| to.passed >= after);
+        to.bytes_sent += count as u64;
+        let should_cut = cut_after.is_some_and(|after| to.bytes_sent >= after);
         to.wake();
         drop(wire);
-        if cuts {
+        if should_cut {
             self.cut();
         }
         Poll::Ready(Ok(count))
@@ -235,8 +235,8 @@ impl PipeListener {
         self.connect_over(seed, faults, None)
     }
 
-    fn connect_over(&self, seed: u64, faults: Faults, roads: Option<[Rc<Road>; 2]>) -> Pipe {
-        let (client, server) = pair_over(seed, faults, roads);
+    fn connect_over(&self, seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> Pipe {
+        let (client, server) = pair_over(seed, faults, links);
         let mut backlog = self.0.borrow_mut();
         backlog.pipes.push_back(server);
         backlog.waiters.drain(..).for_each(Waker::wake);
@@ -274,10 +274,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_arrive_in_order_whatever_the_seed() {
+    fn bytes_arrive_in_order_for_every_seed() {
         for seed in 0..50 {
             block_on(async {
-                let (mut client, mut server) = pair(seed, Faults { piece_bytes_max: 7, ..Faults::default() });
+                let (mut client, mut server) = pair(seed, Faults { chunk_bytes_max: 7, ..Faults::default() });
                 let sent: Vec<u8> = (0..5000u32).map(|n| n as u8).collect();
                 let mut got = Vec::new();
                 zip(

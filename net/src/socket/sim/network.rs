@@ -18,17 +18,17 @@ struct Inner {
     seed: Cell<u64>,
     faults: Faults,
     listeners: RefCell<HashMap<SocketAddr, PipeListener>>,
-    roads: RefCell<HashMap<(IpAddr, IpAddr), Rc<Road>>>,
+    links: RefCell<HashMap<(IpAddr, IpAddr), Rc<Link>>>,
 }
 
 /// A one-way link between two hosts. While it is closed, traffic stalls without an error.
 #[derive(Default)]
-pub struct Road {
+pub struct Link {
     is_closed: Cell<bool>,
     waiting: RefCell<Vec<Waker>>,
 }
 
-impl Road {
+impl Link {
     /// Returns whether the link is open. If not, the task is woken when it opens.
     pub fn is_open(&self, cx: &Context<'_>) -> bool {
         if self.is_closed.get() {
@@ -37,15 +37,15 @@ impl Road {
         !self.is_closed.get()
     }
 
-    async fn opened(&self) {
+    async fn wait_until_open(&self) {
         poll_fn(|cx| if self.is_open(cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }
 
 impl Network {
     pub fn new(seed: u64, faults: Faults) -> Self {
-        let (listeners, roads) = Default::default();
-        Self(Rc::new(Inner { seed: Cell::new(seed), faults, listeners, roads }))
+        let (listeners, links) = Default::default();
+        Self(Rc::new(Inner { seed: Cell::new(seed), faults, listeners, links }))
     }
 
     /// Listens on `address`. Clones of the listener share incoming connections, as with `SO_REUSEPORT`.
@@ -56,7 +56,7 @@ impl Network {
     }
 
     /// Removes the listener at `address`.
-    pub fn end_listening(&self, address: SocketAddr) {
+    pub fn stop_listening(&self, address: SocketAddr) {
         self.0.listeners.borrow_mut().remove(&address);
     }
 
@@ -66,14 +66,14 @@ impl Network {
     }
 
     /// Opens or closes the link from one host to another. The reverse direction is unaffected.
-    pub fn open_road(&self, from: IpAddr, to: IpAddr, is_open: bool) {
-        let road = self.road(from, to);
-        road.is_closed.set(!is_open);
-        road.waiting.take().into_iter().for_each(Waker::wake);
+    pub fn set_link_open(&self, from: IpAddr, to: IpAddr, is_open: bool) {
+        let link = self.road(from, to);
+        link.is_closed.set(!is_open);
+        link.waiting.take().into_iter().for_each(Waker::wake);
     }
 
-    fn road(&self, from: IpAddr, to: IpAddr) -> Rc<Road> {
-        Rc::clone(self.0.roads.borrow_mut().entry((from, to)).or_default())
+    fn road(&self, from: IpAddr, to: IpAddr) -> Rc<Link> {
+        Rc::clone(self.0.links.borrow_mut().entry((from, to)).or_default())
     }
 }
 
@@ -87,14 +87,14 @@ impl Connector for HostConnector {
     fn connect(&self, address: SocketAddr) -> Connecting {
         let (network, host) = (self.network.clone(), self.host);
         Box::pin(async move {
-            let roads = [network.road(host, address.ip()), network.road(address.ip(), host)];
-            for road in &roads {
-                road.opened().await;
+            let links = [network.road(host, address.ip()), network.road(address.ip(), host)];
+            for link in &links {
+                link.wait_until_open().await;
             }
             let listener = network.0.listeners.borrow().get(&address).cloned();
             let listener = listener.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
             let seed = network.0.seed.replace(network.0.seed.get() + 1);
-            Ok(Box::new(listener.connect_over(seed, network.0.faults, Some(roads))) as _)
+            Ok(Box::new(listener.connect_over(seed, network.0.faults, Some(links))) as _)
         })
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     use crate::socket::Listener;
 
     #[test]
-    fn a_closed_road_keeps_bytes_until_it_is_open_again() {
+    fn closed_link_delays_bytes_until_reopened() {
         block_on(async {
             let network = Network::new(1, Faults { delay_percent: 0, ..Faults::default() });
             let [here, there] = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
@@ -123,14 +123,14 @@ mod tests {
             let (client, server) = zip(connector.connect(address), listener.accept()).await;
             let (mut client, mut server) = (client.unwrap(), server.unwrap());
 
-            network.open_road(here, there, false);
+            network.set_link_open(here, there, false);
             client.write_all(b"x").await.unwrap();
             let mut byte = [0];
             assert!(poll_once(server.read(&mut byte)).await.is_none());
             assert!(poll_once(connector.connect(address)).await.is_none());
             server.write_all(b"y").await.unwrap();
             assert_eq!(client.read(&mut byte).await.unwrap(), 1, "the reverse link is open");
-            network.open_road(here, there, true);
+            network.set_link_open(here, there, true);
             assert_eq!((server.read(&mut byte).await.unwrap(), byte), (1, *b"x"));
         });
     }

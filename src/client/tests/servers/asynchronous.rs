@@ -12,7 +12,7 @@ use futures_lite::future::{block_on, poll_once, zip};
 use tidemark_client::asynchronous::Writer;
 use tidemark_client::{Client, Error, Point, WriterOptions};
 
-use crate::mock::{Listener, Mock, answer, read};
+use crate::mock::{Listener, Mock, http_response, read};
 
 fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
@@ -24,11 +24,12 @@ fn run<T>(task: impl Future<Output = T> + Send) -> T {
 }
 
 #[test]
-fn tasks_write_and_ask() {
+fn async_client_writes_and_queries() {
     let rows =
         r#"{"results":[{"series":[{"name":"m","columns":["time","v"],"values":[[1,1],[2,"x"],[3,3]]}]}]}"#;
-    let refused = answer(400, "", r#"{"error":"no"}"#);
-    let mock = Mock::new(vec![answer(204, "", ""), answer(200, "", rows), refused.clone(), refused]);
+    let refused = http_response(400, "", r#"{"error":"no"}"#);
+    let mock =
+        Mock::new(vec![http_response(204, "", ""), http_response(200, "", rows), refused.clone(), refused]);
     let client = Client::new(&mock.url).asynchronous();
     run(async {
         client.write([point(1)]).await.unwrap();
@@ -42,15 +43,15 @@ fn tasks_write_and_ask() {
         assert_eq!(client.write([point(1)]).await, Err(no.clone()));
         assert_eq!(client.query("SELECT").rows::<(i64, i64)>().await.unwrap_err(), no);
     });
-    assert_eq!(mock.asked()[0].body, "m v=1i 1\n");
+    assert_eq!(mock.requests()[0].body, "m v=1i 1\n");
 }
 
 #[test]
-fn tasks_that_share_a_writer_wait_for_room() {
+fn tasks_sharing_a_writer_wait_for_buffer_space() {
     // The buffer holds one point, so each write waits for the previous one.
-    let mut answers = vec![answer(204, "", ""); 5];
-    answers.push(answer(400, "", ""));
-    let mock = Mock::new(answers);
+    let mut responses = vec![http_response(204, "", ""); 5];
+    responses.push(http_response(400, "", ""));
+    let mock = Mock::new(responses);
     let options = WriterOptions { points: 100, interval: Duration::MAX, buffer_bytes: 10 };
     let writer = Writer::new(Client::new(&mock.url).asynchronous(), options);
     run(async {
@@ -64,7 +65,7 @@ fn tasks_that_share_a_writer_wait_for_room() {
         writer.write(&point(9)).await.unwrap();
         assert_eq!(writer.close().await.unwrap_err().points(), 1);
     });
-    let mut bodies: Vec<String> = mock.asked().into_iter().map(|asked| asked.body).collect();
+    let mut bodies: Vec<String> = mock.requests().into_iter().map(|request| request.body).collect();
     bodies.sort();
     assert_eq!(bodies.concat(), "m v=0i 0\nm v=1i 1\nm v=2i 2\nm v=3i 3\nm v=4i 4\nm v=9i 9\n");
 }
@@ -110,7 +111,7 @@ fn dropping_a_future_closes_its_connection() {
         check(start(client.write([point(1)])));
         check(start(async { client.ping().await.map(drop) }));
     }
-    other_stream.write_all(answer(204, "", "").as_bytes()).unwrap();
+    other_stream.write_all(http_response(204, "", "").as_bytes()).unwrap();
     assert_eq!(block_on(other), Ok(String::new()), "other requests are not affected");
 }
 
@@ -160,7 +161,7 @@ fn consecutive_requests_share_a_connection() {
         drop(listener);
         for body in ["", &chunk(1, false), &chunk(1, false), ""] {
             read(&mut BufReader::new(&stream));
-            let response = answer(200, "", body).replace("Connection: close\r\n", "");
+            let response = http_response(200, "", body).replace("Connection: close\r\n", "");
             stream.write_all(response.as_bytes()).unwrap();
         }
     });
@@ -176,14 +177,14 @@ fn consecutive_requests_share_a_connection() {
 }
 
 #[test]
-fn a_write_is_retried_after_a_temporary_error() {
-    let mock = Mock::new(vec![answer(503, "", ""), answer(204, "", "")]);
+fn write_is_retried_after_a_retryable_error() {
+    let mock = Mock::new(vec![http_response(503, "", ""), http_response(204, "", "")]);
     run(Client::new(&mock.url).asynchronous().write([point(1)])).unwrap();
-    assert_eq!(mock.asked()[1].body, "m v=1i 1\n");
+    assert_eq!(mock.requests()[1].body, "m v=1i 1\n");
 }
 
 #[test]
-fn a_writer_forgets_the_wakers_of_dropped_futures() {
+fn writer_releases_wakers_of_dropped_futures() {
     struct Task;
     impl Wake for Task {
         fn wake(self: Arc<Self>) {
@@ -203,18 +204,18 @@ fn a_writer_forgets_the_wakers_of_dropped_futures() {
         assert!(Box::pin(writer.flush()).as_mut().poll(&mut context).is_pending());
     }
     assert_eq!(Arc::strong_count(&task), 1);
-    stream.write_all(answer(204, "", "").as_bytes()).unwrap();
+    stream.write_all(http_response(204, "", "").as_bytes()).unwrap();
     run(writer.close()).unwrap();
 }
 
 #[test]
-fn a_request_that_queues_for_too_long_fails_unsent() {
+fn request_queued_too_long_fails_without_being_sent() {
     let listener = Listener::new();
     let client = Client::new(&listener.url);
-    let patient = client.clone().timeout(Duration::from_secs(600)).asynchronous();
-    let running: Vec<_> = (0..32).map(|_| (start(patient.ping()), listener.request())).collect();
-    let impatient = client.timeout(Duration::from_nanos(1)).asynchronous();
-    let queued = start(impatient.query("DROP DATABASE d").execute());
+    let long_timeout = client.clone().timeout(Duration::from_secs(600)).asynchronous();
+    let running: Vec<_> = (0..32).map(|_| (start(long_timeout.ping()), listener.request())).collect();
+    let short_timeout = client.timeout(Duration::from_nanos(1)).asynchronous();
+    let queued = start(short_timeout.query("DROP DATABASE d").execute());
     drop(running);
     let error = block_on(queued).unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("other requests"), "{error:?}");

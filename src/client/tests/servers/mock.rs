@@ -9,10 +9,10 @@ use flate2::read::GzDecoder;
 
 pub struct Mock {
     pub url: String,
-    serving: JoinHandle<Vec<Asked>>,
+    serving: JoinHandle<Vec<RecordedRequest>>,
 }
 
-pub struct Asked {
+pub struct RecordedRequest {
     /// The request line.
     pub line: String,
     pub headers: String,
@@ -22,23 +22,23 @@ pub struct Asked {
 
 impl Mock {
     /// Starts the server. Each of `responses` is a complete HTTP response.
-    pub fn new(answers: Vec<String>) -> Self {
+    pub fn new(responses: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let serving = thread::spawn(move || {
-            let serve = |answer: String| {
+            let serve = |response: String| {
                 let (mut stream, _) = listener.accept().unwrap();
-                let asked = read(&mut BufReader::new(&stream));
-                stream.write_all(answer.as_bytes()).unwrap();
-                asked
+                let request = read(&mut BufReader::new(&stream));
+                stream.write_all(response.as_bytes()).unwrap();
+                request
             };
-            answers.into_iter().map(serve).collect()
+            responses.into_iter().map(serve).collect()
         });
         Self { url, serving }
     }
 
     /// Waits until all responses have been sent, and returns the requests.
-    pub fn asked(self) -> Vec<Asked> {
+    pub fn requests(self) -> Vec<RecordedRequest> {
         self.serving.join().unwrap()
     }
 }
@@ -63,7 +63,7 @@ impl Listener {
     }
 
     /// Waits for a connection and reads one request from it.
-    pub fn request(&self) -> (TcpStream, Asked) {
+    pub fn request(&self) -> (TcpStream, RecordedRequest) {
         let stream = self.accept();
         let request = read(&mut BufReader::new(&stream));
         (stream, request)
@@ -71,12 +71,12 @@ impl Listener {
 }
 
 /// Formats an HTTP response that closes the connection.
-pub fn answer(status: u16, headers: &str, body: &str) -> String {
+pub fn http_response(status: u16, headers: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
 }
 
-pub fn read(stream: &mut impl BufRead) -> Asked {
+pub fn read(stream: &mut impl BufRead) -> RecordedRequest {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         assert!(stream.read_line(&mut head).unwrap() > 0, "truncated request: {head}");
@@ -92,5 +92,5 @@ pub fn read(stream: &mut impl BufRead) -> Asked {
         Some(_) => GzDecoder::new(bytes.as_slice()).read_to_string(&mut body).unwrap(),
         None => bytes.as_slice().read_to_string(&mut body).unwrap(),
     };
-    Asked { line: line.to_owned(), headers, body }
+    RecordedRequest { line: line.to_owned(), headers, body }
 }

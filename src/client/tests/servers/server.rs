@@ -16,14 +16,14 @@ use tidemark_client::{Client, Error, Point, Value, Writer, WriterOptions, identi
 use crate::ports::free_port;
 
 /// How long a test waits for the server to start.
-const START_MAX: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Server {
     command: Command,
     process: Option<Child>,
     url: String,
     client: Client,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Server {
@@ -34,34 +34,35 @@ impl Server {
     /// Starts a server with the extra configuration `keys`. `client` builds a client from the server's
     /// address.
     fn start_with(client: impl Fn(&str) -> Client, keys: &[(&str, &str)]) -> Self {
-        let binary = std::env::var_os("TIDEMARK_BINARY").map_or_else(|| built("tidemarkd"), PathBuf::from);
+        let binary =
+            std::env::var_os("TIDEMARK_BINARY").map_or_else(|| artifact_path("tidemarkd"), PathBuf::from);
         assert!(binary.exists(), "no server binary at {}: build it or set TIDEMARK_BINARY", binary.display());
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let address = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new(binary);
         command.args(["run", "-config", "/dev/null"]).stdout(Stdio::null()).stderr(Stdio::null());
         // Each server reads only the variables with its own prefix.
         for prefix in ["TIDEMARK", "INFLUXDB"] {
             command
-                .env(format!("{prefix}_META_DIR"), folder.path().join("meta"))
-                .env(format!("{prefix}_DATA_DIR"), folder.path().join("data"))
-                .env(format!("{prefix}_DATA_WAL_DIR"), folder.path().join("wal"))
+                .env(format!("{prefix}_META_DIR"), dir.path().join("meta"))
+                .env(format!("{prefix}_DATA_DIR"), dir.path().join("data"))
+                .env(format!("{prefix}_DATA_WAL_DIR"), dir.path().join("wal"))
                 .env(format!("{prefix}_BIND_ADDRESS"), "127.0.0.1:0")
                 .env(format!("{prefix}_HTTP_BIND_ADDRESS"), &address)
                 .env(format!("{prefix}_REPORTING_DISABLED"), "true")
                 .envs(keys.iter().map(|(key, value)| (format!("{prefix}_{key}"), value)));
         }
         let (url, client) = (format!("http://{address}"), client(&address));
-        let mut server = Self { command, process: None, url, client, folder };
-        server.start_again();
+        let mut server = Self { command, process: None, url, client, dir };
+        server.spawn_and_wait();
         server
     }
 
-    fn start_again(&mut self) {
+    fn spawn_and_wait(&mut self) {
         self.process = Some(self.command.spawn().unwrap());
         let started = Instant::now();
         while let Err(error) = self.client.ping() {
-            assert!(started.elapsed() < START_MAX, "the server failed to start: {error}");
+            assert!(started.elapsed() < STARTUP_TIMEOUT, "the server failed to start: {error}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -89,14 +90,14 @@ impl Drop for Server {
 }
 
 /// Returns the path of a build artifact, which is one directory above the test executable.
-fn built(name: &str) -> PathBuf {
+fn artifact_path(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join(name)
 }
 
 /// Runs an example and returns its standard output.
 fn example(name: &str, arguments: &[&str]) -> String {
-    let program = built("examples").join(name);
+    let program = artifact_path("examples").join(name);
     assert!(
         program.exists(),
         "{} is missing: run `cargo test` without a target filter to build it",
@@ -108,13 +109,13 @@ fn example(name: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_examples_write_import_and_ask() {
+fn examples_write_import_and_query() {
     let server = Server::start();
     assert_eq!(example("sensor", &[&server.url, "3"]), "3 samples are stored\n");
     let counted = Client::new(&server.url).database("machines").query("SELECT count(running) FROM load");
     assert_eq!(counted.rows::<(i64, u32)>().unwrap().next(), Some(Ok((0, 3))));
 
-    let table = server.folder.path().join("table.csv");
+    let table = server.dir.path().join("table.csv");
     std::fs::write(
         &table,
         "time,city,temperature\n3600,Oslo,-3.5\n3660,Oslo,-4.5\n10800,Oslo,1\n7200,San José,21\n",
@@ -122,16 +123,16 @@ fn the_examples_write_import_and_ask() {
     .unwrap();
     let imported = example("importer", &[&server.url, "weather", "air", table.to_str().unwrap()]);
     assert_eq!(imported, "4 rows are stored\n");
-    let shown = example("dashboard", &[&server.url, "weather", "3600", "14400"]);
-    assert_eq!(shown.lines().count(), 6, "{shown}");
+    let output = example("dashboard", &[&server.url, "weather", "3600", "14400"]);
+    assert_eq!(output.lines().count(), 6, "{output}");
     for line in ["3600 Oslo: -4.0 °C\n", "7200 Oslo: –\n", "10800 Oslo: 1.0 °C\n", "7200 San José: 21.0 °C\n"]
     {
-        assert!(shown.contains(line), "{shown}");
+        assert!(output.contains(line), "{output}");
     }
 }
 
 #[test]
-fn no_point_is_lost_while_the_server_is_away() {
+fn no_point_is_lost_while_the_server_is_down() {
     let mut server = Server::start();
     let client = server.with_database("d");
     let writer = Writer::new(client.clone(), WriterOptions { points: 10, ..WriterOptions::default() });
@@ -141,7 +142,7 @@ fn no_point_is_lost_while_the_server_is_away() {
         }
         writer.write(&Point::new("m").field("n", n).time_ns(n)).unwrap();
     }
-    server.start_again();
+    server.spawn_and_wait();
     writer.close().unwrap();
     let rows: Result<Vec<(i64, i64)>, Error> = client.query("SELECT n FROM m").rows().unwrap().collect();
     assert_eq!(rows, Ok((0..100).map(|n| (n, n)).collect()));
@@ -149,7 +150,7 @@ fn no_point_is_lost_while_the_server_is_away() {
 
 /// Arbitrary strings in any position are read back unchanged, and each point is stored as exactly one point.
 #[test]
-fn text_stays_text() {
+fn arbitrary_strings_round_trip() {
     let server = Server::start();
     let client = server.with_database("texts");
     let text = r#"([a ,="\\'#{}é\n\r\t]|v=1){0,7}"#;
@@ -248,7 +249,7 @@ fn a_writer_splits_batches_to_fit_the_body_limit() {
 }
 
 #[test]
-fn any_name_can_be_asked_for() {
+fn quoted_identifiers_allow_any_name() {
     let server = Server::start();
     let client = server.with_database(r#"a "b" c' ; DROP DATABASE d"#);
     let (measurement, field) = (r#"m"n\o 'p"#, r#"f" FROM m -- \x"#);
@@ -261,7 +262,7 @@ fn any_name_can_be_asked_for() {
 }
 
 #[test]
-fn long_answers_and_bound_parameters() {
+fn large_results_parameters_and_write_errors() {
     let server = Server::start();
     let client = server.with_database("many");
     let point = |n: i64| {
@@ -288,7 +289,7 @@ fn long_answers_and_bound_parameters() {
 }
 
 #[test]
-fn https_is_for_servers_that_are_trusted() {
+fn https_requires_a_trusted_certificate() {
     let certificate = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/localhost.pem");
     let pem = std::fs::read(certificate).unwrap();
     let trusting =
@@ -297,24 +298,24 @@ fn https_is_for_servers_that_are_trusted() {
     let server = Server::start_with(trusting, &keys);
     server.with_database("d").write([Point::new("m").field("n", 1)]).unwrap();
 
-    let stranger = Client::new(&server.url.replace("http:", "https:")).database("d");
-    let refused = stranger.write([Point::new("m").field("n", 1)]);
+    let untrusting = Client::new(&server.url.replace("http:", "https:")).database("d");
+    let refused = untrusting.write([Point::new("m").field("n", 1)]);
     assert!(
         matches!(&refused, Err(Error::Invalid(message)) if message.contains("certificate")),
         "{refused:?}"
     );
-    assert!(matches!(stranger.add_root_certificate(b"no certificate"), Err(Error::Invalid(_))));
+    assert!(matches!(untrusting.add_root_certificate(b"no certificate"), Err(Error::Invalid(_))));
 }
 
 #[test]
-fn a_user_is_asked_for_a_password() {
+fn basic_auth_requires_the_correct_password() {
     let admin = |address: &str| Client::new(address).basic_auth("admin", "p:ä ss");
     let server = Server::start_with(admin, &[("HTTP_AUTH_ENABLED", "true")]);
     server.client.query("CREATE USER admin WITH PASSWORD 'p:ä ss' WITH ALL PRIVILEGES").execute().unwrap();
     let point = Point::new("m").field("n", 1);
     server.with_database("d").write([&point]).unwrap();
-    for stranger in [Client::new(&server.url), Client::new(&server.url).basic_auth("admin", "")] {
-        let refused = stranger.database("d").write([&point]);
+    for unauthorized in [Client::new(&server.url), Client::new(&server.url).basic_auth("admin", "")] {
+        let refused = unauthorized.database("d").write([&point]);
         assert!(matches!(refused, Err(Error::Refused { status: 401, .. })), "{refused:?}");
     }
 }

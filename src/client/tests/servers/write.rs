@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tidemark_client::{Client, Consistency, Error, Point, Precision};
 
-use crate::mock::{Listener, Mock, answer};
+use crate::mock::{Listener, Mock, http_response};
 
 fn point() -> Point {
     Point::new("m").field("v", 1).time_ns(5_000_000_000)
 }
 
 #[test]
-fn a_write_says_everything_it_was_told() {
-    let mock = Mock::new(vec![answer(204, "", "")]);
+fn write_request_includes_all_client_settings() {
+    let mock = Mock::new(vec![http_response(204, "", "")]);
     let client = Client::new(&format!("{}/", mock.url))
         .database("a b&c")
         .retention_policy("year")
@@ -24,34 +24,35 @@ fn a_write_says_everything_it_was_told() {
         .basic_auth("u", "p:ä");
     client.write(vec![point(); 200]).unwrap();
     assert!(!format!("{client:?}").contains("dTpwOsOk"), "Debug output must not contain the credentials");
-    let asked = &mock.asked()[0];
+    let request = &mock.requests()[0];
     let line = "POST /write?db=a%20b%26c&rp=year&precision=s&consistency=quorum HTTP/1.1";
-    assert_eq!(asked.line, line);
-    assert_eq!(asked.body, "m v=1i 5\n".repeat(200));
-    assert!(asked.headers.contains("authorization: basic dtpwosok\r\n"), "{}", asked.headers);
-    assert!(asked.headers.contains("content-encoding: gzip\r\n"), "{}", asked.headers);
+    assert_eq!(request.line, line);
+    assert_eq!(request.body, "m v=1i 5\n".repeat(200));
+    assert!(request.headers.contains("authorization: basic dtpwosok\r\n"), "{}", request.headers);
+    assert!(request.headers.contains("content-encoding: gzip\r\n"), "{}", request.headers);
 }
 
 #[test]
-fn a_full_server_is_asked_again_with_the_same_points() {
-    let full = answer(503, "Retry-After: 0\r\n", r#"{"error":"full"}"#);
-    let mock = Mock::new(vec![full.clone(), full, answer(204, "", "")]);
+fn overloaded_server_is_retried_with_the_same_body() {
+    let full = http_response(503, "Retry-After: 0\r\n", r#"{"error":"full"}"#);
+    let mock = Mock::new(vec![full.clone(), full, http_response(204, "", "")]);
     Client::new(&mock.url).database("d").write([Point::new("m").field("v", 1)]).unwrap();
-    let asked = mock.asked();
-    assert_eq!(asked.len(), 3);
+    let requests = mock.requests();
+    assert_eq!(requests.len(), 3);
     // The timestamp is assigned before the first attempt, so retries are idempotent.
     assert!(
-        asked[0].body.starts_with("m v=1i 1") && asked[1..].iter().all(|again| again.body == asked[0].body)
+        requests[0].body.starts_with("m v=1i 1")
+            && requests[1..].iter().all(|again| again.body == requests[0].body)
     );
 }
 
 #[test]
-fn a_refusal_is_final_and_has_the_words_of_the_server() {
+fn rejection_is_not_retried_and_keeps_the_message() {
     let check = |status: u16, body: &str, want: Error| {
         // The mock responds only once, so a retry would fail.
-        let mock = Mock::new(vec![answer(status, "", body)]);
+        let mock = Mock::new(vec![http_response(status, "", body)]);
         assert_eq!(Client::new(&mock.url).database("d").write([point()]), Err(want));
-        assert_eq!(mock.asked().len(), 1);
+        assert_eq!(mock.requests().len(), 1);
     };
     let refused = |status, message: &str| Error::Refused { status, message: message.into() };
     check(400, r#"{"error":"unable to parse"}"#, refused(400, "unable to parse"));
@@ -66,9 +67,9 @@ fn a_refusal_is_final_and_has_the_words_of_the_server() {
 }
 
 #[test]
-fn only_errors_that_can_pass_are_temporary() {
+fn only_transient_errors_are_retryable() {
     let check = |status: u16, message: &str, is_retryable: bool| {
-        let mock = Mock::new(vec![answer(status, "", &format!("{{\"error\":{message:?}}}"))]);
+        let mock = Mock::new(vec![http_response(status, "", &format!("{{\"error\":{message:?}}}"))]);
         let error = Client::new(&mock.url).retry_for(Duration::ZERO).write([point()]).unwrap_err();
         assert_eq!((error.is_retryable(), error.to_string().as_str()), (is_retryable, message));
     };
@@ -89,7 +90,7 @@ fn only_errors_that_can_pass_are_temporary() {
 }
 
 #[test]
-fn a_large_write_that_is_rejected_unread_reports_the_rejection() {
+fn early_rejection_of_a_large_write_is_reported() {
     let listener = Listener::new();
     let client = Client::new(&listener.url).retry_for(Duration::ZERO);
     // Even compressed, the body is larger than the socket buffers.
@@ -98,31 +99,31 @@ fn a_large_write_that_is_rejected_unread_reports_the_rejection() {
     let writing = thread::spawn(move || client.write_lines(&lines));
     let mut stream = listener.accept();
     BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
-    stream.write_all(answer(401, "", "no").as_bytes()).unwrap();
+    stream.write_all(http_response(401, "", "no").as_bytes()).unwrap();
     drop(stream);
     assert_eq!(writing.join().unwrap(), Err(Error::Refused { status: 401, message: "no".into() }));
 }
 
 #[test]
-fn tries_end_after_the_stated_time() {
-    let busy = answer(503, "Retry-After: 3600\r\n", r#"{"error":"busy"}"#);
+fn retries_stop_at_the_time_limit() {
+    let busy = http_response(503, "Retry-After: 3600\r\n", r#"{"error":"busy"}"#);
     let mock = Mock::new(vec![busy]);
     let error = Client::new(&mock.url).database("d").write([point()]).unwrap_err();
     let retry_after = Some(Duration::from_secs(3600));
     assert_eq!(error, Error::Unavailable { message: "busy".into(), status: Some(503), retry_after });
 
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let client = Client::new(&nobody.to_string()).retry_for(Duration::ZERO);
+    let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let client = Client::new(&closed_port.to_string()).retry_for(Duration::ZERO);
     assert!(client.write([point()]).unwrap_err().is_retryable());
 }
 
 #[test]
-fn nothing_is_sent_when_a_point_is_wrong_or_the_address_is_none() {
+fn invalid_point_or_url_sends_nothing() {
     let mock = Mock::new(vec![]);
     let client = Client::new(&mock.url).database("d");
     let wrong = client.write([point(), Point::new("")]);
     assert!(matches!(wrong, Err(Error::Invalid(_))), "{wrong:?}");
-    assert!(mock.asked().is_empty());
+    assert!(mock.requests().is_empty());
     for address in ["", "http://", "http://a b", "ftp://127.0.0.1"] {
         let wrong = Client::new(address).write([point()]);
         assert!(matches!(wrong, Err(Error::Invalid(_))), "{address:?}: {wrong:?}");

@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use tidemark_client::{Client, Error, Point, Writer, WriterOptions, asynchronous};
 
-use crate::mock::{Mock, answer};
+use crate::mock::{Mock, http_response};
 
 fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
 }
 
 fn stored() -> String {
-    answer(204, "", "")
+    http_response(204, "", "")
 }
 
 /// Returns options that send a batch only when it is full or flushed.
@@ -23,32 +23,32 @@ fn batches(points: usize) -> WriterOptions {
 }
 
 #[test]
-fn points_are_sent_in_batches_and_the_rest_when_it_is_closed() {
+fn close_sends_the_last_partial_batch() {
     let mock = Mock::new(vec![stored(), stored(), stored()]);
     let writer = Writer::new(Client::new(&mock.url), batches(2));
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
     }
     writer.close().unwrap();
-    let bodies: Vec<String> = mock.asked().into_iter().map(|asked| asked.body).collect();
+    let bodies: Vec<String> = mock.requests().into_iter().map(|request| request.body).collect();
     assert_eq!(bodies, ["m v=0i 0\nm v=1i 1\n", "m v=2i 2\nm v=3i 3\n", "m v=4i 4\n"]);
 }
 
 #[test]
-fn a_batch_that_is_not_full_is_sent_after_its_time() {
+fn partial_batch_is_sent_after_the_interval() {
     let mock = Mock::new(vec![stored()]);
     let options = WriterOptions { interval: Duration::from_millis(1), ..batches(100) };
     let writer = Writer::new(Client::new(&mock.url), options);
     writer.write(&point(1)).unwrap();
     // The request arrives without a flush.
-    assert_eq!(mock.asked()[0].body, "m v=1i 1\n");
+    assert_eq!(mock.requests()[0].body, "m v=1i 1\n");
     writer.close().unwrap();
 }
 
 #[test]
-fn what_was_not_written_is_handed_over() {
-    let partial = answer(400, "", r#"{"error":"partial write: no dropped=1"}"#);
-    let mock = Mock::new(vec![answer(400, "", r#"{"error":"no"}"#), partial, stored()]);
+fn flush_returns_failed_batches() {
+    let partial = http_response(400, "", r#"{"error":"partial write: no dropped=1"}"#);
+    let mock = Mock::new(vec![http_response(400, "", r#"{"error":"no"}"#), partial, stored()]);
     let writer = Writer::new(Client::new(&mock.url), batches(2));
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
@@ -57,11 +57,11 @@ fn what_was_not_written_is_handed_over() {
     assert_eq!(unwritten.to_string(), "3 points were not written: no");
     assert_eq!(unwritten.batches[0].lines, "m v=0i 0\nm v=1i 1\n");
     assert_eq!(writer.flush(), Ok(()), "each failure is reported only once");
-    mock.asked();
+    mock.requests();
 }
 
 #[test]
-fn a_full_buffer_makes_callers_wait_until_there_is_room() {
+fn full_buffer_blocks_writes_until_space_is_free() {
     // The buffer holds one point, so each write waits for the previous one.
     let mock = Mock::new((0..5).map(|_| stored()).collect());
     let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(100) });
@@ -69,12 +69,12 @@ fn a_full_buffer_makes_callers_wait_until_there_is_room() {
         writer.write(&point(number)).unwrap();
     }
     writer.close().unwrap();
-    assert_eq!(mock.asked()[4].body, "m v=4i 4\n");
+    assert_eq!(mock.requests()[4].body, "m v=4i 4\n");
 }
 
 #[test]
-fn a_buffer_full_of_unwritten_points_takes_no_more_until_it_is_flushed() {
-    let mock = Mock::new(vec![answer(503, "", ""), stored()]);
+fn buffer_full_of_failures_rejects_writes_until_flush() {
+    let mock = Mock::new(vec![http_response(503, "", ""), stored()]);
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
     let writer = Writer::new(client, WriterOptions { buffer_bytes: 10, ..batches(1) });
     writer.write(&point(1)).unwrap();
@@ -82,11 +82,11 @@ fn a_buffer_full_of_unwritten_points_takes_no_more_until_it_is_flushed() {
     assert_eq!(writer.flush().unwrap_err().points(), 1);
     writer.write(&point(2)).unwrap();
     writer.close().unwrap();
-    assert_eq!(mock.asked()[1].body, "m v=2i 2\n");
+    assert_eq!(mock.requests()[1].body, "m v=2i 2\n");
 }
 
 #[test]
-fn a_writer_that_is_dropped_writes_what_waits() {
+fn dropped_writer_sends_buffered_points() {
     let mock = Mock::new(vec![stored(), stored()]);
     let writer = Writer::new(Client::new(&mock.url), batches(100));
     writer.write(&point(1)).unwrap();
@@ -94,13 +94,13 @@ fn a_writer_that_is_dropped_writes_what_waits() {
     let writer = asynchronous::Writer::new(Client::new(&mock.url).asynchronous(), batches(100));
     block_on(writer.write(&point(2))).unwrap();
     drop(writer);
-    assert_eq!(mock.asked()[1].body, "m v=2i 2\n");
+    assert_eq!(mock.requests()[1].body, "m v=2i 2\n");
 }
 
 #[test]
 fn rejected_batches_leave_the_buffer() {
-    let partial = answer(400, "", r#"{"error":"partial write: field type conflict dropped=1"}"#);
-    let mock = Mock::new(vec![partial.clone(), answer(404, "", ""), partial, stored()]);
+    let partial = http_response(400, "", r#"{"error":"partial write: field type conflict dropped=1"}"#);
+    let mock = Mock::new(vec![partial.clone(), http_response(404, "", ""), partial, stored()]);
     let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(1) });
     for number in 0..4 {
         writer.write(&point(number)).unwrap();
@@ -112,7 +112,7 @@ fn rejected_batches_leave_the_buffer() {
 #[test]
 fn unparsable_points_count_as_unwritten() {
     let partial = r#"{"error":"partial write: unable to parse 'm': time outside range dropped=0"}"#;
-    let mock = Mock::new(vec![answer(400, "", partial)]);
+    let mock = Mock::new(vec![http_response(400, "", partial)]);
     let writer = Writer::new(Client::new(&mock.url), batches(2));
     writer.write(&point(1)).unwrap();
     writer.write(&point(i64::MAX)).unwrap();
@@ -121,8 +121,8 @@ fn unparsable_points_count_as_unwritten() {
 
 #[test]
 fn a_batch_that_is_too_large_is_split_between_points() {
-    let never_fits = answer(503, "", "no room for 9 bytes of a request body; the pool has 8");
-    for too_large in [answer(413, "", ""), never_fits] {
+    let never_fits = http_response(503, "", "no room for 9 bytes of a request body; the pool has 8");
+    for too_large in [http_response(413, "", ""), never_fits] {
         let mock = Mock::new(vec![too_large.clone(), stored(), too_large.clone(), too_large, stored()]);
         let writer = Writer::new(Client::new(&mock.url).retry_for(Duration::ZERO), batches(3));
         for time in 0..3 {
@@ -133,14 +133,14 @@ fn a_batch_that_is_too_large_is_split_between_points() {
         // A single point that is too large is reported.
         let unwritten = writer.close().unwrap_err();
         assert_eq!((unwritten.points(), &unwritten.batches[0].lines), (1, &lines(&[1])));
-        let bodies: Vec<String> = mock.asked().into_iter().map(|asked| asked.body).collect();
+        let bodies: Vec<String> = mock.requests().into_iter().map(|request| request.body).collect();
         assert_eq!(bodies, [lines(&[0, 1, 2]), lines(&[0]), lines(&[1, 2]), lines(&[1]), lines(&[2])]);
     }
 }
 
 #[test]
 fn the_callback_gets_every_failed_batch_without_a_flush() {
-    let mock = Mock::new(vec![answer(400, "", "no"), answer(503, "", "busy"), stored()]);
+    let mock = Mock::new(vec![http_response(400, "", "no"), http_response(503, "", "busy"), stored()]);
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
     let (sender, failed) = mpsc::channel();
     let writer =
@@ -153,18 +153,18 @@ fn the_callback_gets_every_failed_batch_without_a_flush() {
     assert_eq!(failed.iter().take(2).collect::<Vec<_>>(), ["no: m v=0i 0\n", "busy: m v=1i 1\n"]);
     let unwritten = writer.close().unwrap_err();
     assert_eq!(unwritten.to_string(), "2 points were not written: 2 batches failed, the last with: busy");
-    assert_eq!(mock.asked()[2].body, "m v=2i 2\n");
+    assert_eq!(mock.requests()[2].body, "m v=2i 2\n");
 }
 
 #[test]
 fn a_panic_in_the_callback_loses_no_batch() {
-    let mock = Mock::new(vec![answer(400, "", ""), stored()]);
+    let mock = Mock::new(vec![http_response(400, "", ""), stored()]);
     let client = Client::new(&mock.url).asynchronous();
     let writer = asynchronous::Writer::with_error_callback(client, batches(1), |_| panic!("in the callback"));
     block_on(writer.write(&point(1))).unwrap();
     block_on(writer.write(&point(2))).unwrap();
     assert_eq!(block_on(writer.close()).unwrap_err().batches[0].lines, "m v=1i 1\n");
-    assert_eq!(mock.asked()[1].body, "m v=2i 2\n");
+    assert_eq!(mock.requests()[1].body, "m v=2i 2\n");
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_dropped_writer_reports_failures_on_standard_error() {
     if let Ok(url) = std::env::var(URL) {
         return Writer::new(Client::new(&url), batches(2)).write(&point(1)).unwrap();
     }
-    let mock = Mock::new(vec![answer(400, "", "no")]);
+    let mock = Mock::new(vec![http_response(400, "", "no")]);
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.arg("a_dropped_writer_reports_failures_on_standard_error").env(URL, &mock.url);
     let stderr = String::from_utf8(child.output().unwrap().stderr).unwrap();

@@ -12,9 +12,9 @@ use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 
 use super::*;
-use crate::cluster::{Answer, CallError, NodeState, Pieces};
+use crate::cluster::{NodeState, Responder, ResponseStream, RpcError};
 
-type Calls = Rc<OnceCell<Rc<CatalogueCalls>>>;
+type Calls = Rc<OnceCell<Rc<MetaService>>>;
 
 /// The RPC handler at each address.
 type Hosts = Rc<RefCell<BTreeMap<String, Calls>>>;
@@ -30,12 +30,12 @@ struct Network {
 #[derive(Default)]
 struct Collected(Vec<u8>);
 
-impl Answer for Collected {
+impl Responder for Collected {
     fn send(
         &mut self,
-        piece: Vec<u8>,
-    ) -> Pin<Box<dyn Future<Output = std::result::Result<(), CallError>> + '_>> {
-        self.0.extend(piece);
+        chunk: Vec<u8>,
+    ) -> Pin<Box<dyn Future<Output = std::result::Result<(), RpcError>> + '_>> {
+        self.0.extend(chunk);
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -43,7 +43,7 @@ impl Answer for Collected {
 }
 
 impl Nodes for Network {
-    fn this(&self) -> NodeId {
+    fn local_id(&self) -> NodeId {
         self.this.get()
     }
 
@@ -54,10 +54,10 @@ impl Nodes for Network {
     fn call(
         &self,
         node: NodeId,
-        call: Call,
+        call: RpcMethod,
         body: Vec<u8>,
         time: Duration,
-    ) -> LocalFuture<std::result::Result<Vec<u8>, CallError>> {
+    ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
         let address = self.addresses.borrow().get(&node).cloned().unwrap_or_default();
         self.call_at(address, call, body, time)
     }
@@ -65,46 +65,46 @@ impl Nodes for Network {
     fn call_at(
         &self,
         address: String,
-        call: Call,
+        call: RpcMethod,
         body: Vec<u8>,
         time: Duration,
-    ) -> LocalFuture<std::result::Result<Vec<u8>, CallError>> {
+    ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
         let calls = self.hosts.borrow().get(&address).and_then(|calls| calls.get().cloned());
-        let (from, runtime) = (self.this(), self.runtime.clone());
+        let (from, runtime) = (self.local_id(), self.runtime.clone());
         Box::pin(async move {
             runtime.sleep(Duration::from_millis(1)).await;
-            let calls = calls.ok_or_else(|| CallError::NotSent("connection refused".to_owned()))?;
+            let calls = calls.ok_or_else(|| RpcError::NotSent("connection refused".to_owned()))?;
             let mut answer = Collected::default();
             let answered = runtime.timeout(time, calls.serve(from, call, body, &mut answer)).await;
-            answered.map(|()| answer.0).ok_or_else(|| CallError::Unknown("timed out".to_owned()))
+            answered.map(|()| answer.0).ok_or_else(|| RpcError::Unknown("timed out".to_owned()))
         })
     }
 
-    fn follow(&self, this: NodeId, catalogue: &Data) {
+    fn update_membership(&self, this: NodeId, metadata: &ClusterMeta) {
         self.this.set(this);
-        let nodes = catalogue.nodes.iter().map(|node| (node.id, node.tcp_address.clone()));
+        let nodes = metadata.nodes.iter().map(|node| (node.id, node.tcp_address.clone()));
         *self.addresses.borrow_mut() = nodes.collect();
     }
 
     fn stream(
         &self,
         _: NodeId,
-        _: Call,
+        _: RpcMethod,
         _: Vec<u8>,
         _: Duration,
-    ) -> LocalFuture<std::result::Result<Box<dyn Pieces>, CallError>> {
-        Box::pin(std::future::ready(Err(CallError::Unsupported)))
+    ) -> LocalFuture<std::result::Result<Box<dyn ResponseStream>, RpcError>> {
+        Box::pin(std::future::ready(Err(RpcError::Unsupported)))
     }
 }
 
 /// A node's directories.
 #[derive(Clone)]
-struct Folders {
+struct Dirs {
     meta: SimDisk,
     data: SimDisk,
 }
 
-impl Folders {
+impl Dirs {
     fn new(seed: u64) -> Self {
         Self { meta: SimDisk::new(seed), data: SimDisk::new(seed + 1) }
     }
@@ -114,18 +114,18 @@ impl Folders {
     }
 }
 
-struct Town {
+struct TestCluster {
     runtime: Runtime,
     hosts: Hosts,
 }
 
-impl Town {
+impl TestCluster {
     async fn start(
         &self,
         address: &str,
         join: &[&str],
-        folders: &Folders,
-    ) -> Result<(MetaStore, start::Beginning)> {
+        dirs: &Dirs,
+    ) -> Result<(MetaStore, start::InitialState)> {
         let calls = Calls::default();
         self.hosts.borrow_mut().insert(address.to_owned(), Rc::clone(&calls));
         let nodes = Rc::new(Network {
@@ -134,7 +134,7 @@ impl Town {
             this: Cell::new(NodeId(0)),
             addresses: RefCell::default(),
         });
-        let about = About {
+        let about = NodeDescriptor {
             http_address: address.to_owned(),
             tcp_address: address.to_owned(),
             is_meta: true,
@@ -143,29 +143,32 @@ impl Town {
         };
         let join = join.iter().map(|address| (*address).to_owned()).collect();
         let (follows, known) = (Rc::clone(&nodes), Rc::clone(&calls));
-        let neighbours = Neighbours { nodes, join, calls, dropped: Rc::new(|why| panic!("{why}")) };
-        let begun =
-            begin(&self.runtime, folders.meta.clone(), &folders.data, &about, Some(neighbours)).await?;
+        let neighbors = BootstrapPeers { nodes, join, calls, on_removed: Rc::new(|why| panic!("{why}")) };
+        let started =
+            open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &about, Some(neighbors)).await?;
         // Propagate metadata changes, as the core services do in production.
-        let (applied, this) = (begun.0.applied(), begun.1.node);
+        let (applied, this) = (started.0.updates(), started.1.node);
         self.runtime.spawn(Priority::Control, async move {
             while applied.recv_async().await.is_ok() {
-                follows.follow(this, &known.get().expect("the meta store is open").present());
+                follows.update_membership(
+                    this,
+                    &known.get().expect("the meta store is open").meta_with_current_addresses(),
+                );
             }
         });
-        Ok(begun)
+        Ok(started)
     }
 
     /// Makes every address unreachable.
-    fn all_gone(&self) {
+    fn disconnect_all(&self) {
         self.hosts.borrow_mut().clear();
     }
 }
 
-fn in_town<F: Future<Output = ()> + 'static>(seed: u64, visit: impl FnOnce(Town) -> F) {
+fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, test: impl FnOnce(TestCluster) -> F) {
     let simulation = Simulation::new(seed);
-    let town = Town { runtime: simulation.runtime(), hosts: Hosts::default() };
-    simulation.block_on(visit(town));
+    let cluster = TestCluster { runtime: simulation.runtime(), hosts: Hosts::default() };
+    simulation.block_on(test(cluster));
 }
 
 fn create(name: &str) -> Command {
@@ -173,12 +176,12 @@ fn create(name: &str) -> Command {
 }
 
 #[test]
-fn a_node_that_joins_has_the_catalogue_and_an_id_it_keeps() {
-    in_town(1, |town| async move {
-        let (first, _) = town.start("a", &[], &Folders::new(1)).await.unwrap();
+fn joined_node_gets_metadata_and_a_stable_id() {
+    with_cluster(1, |cluster| async move {
+        let (first, _) = cluster.start("a", &[], &Dirs::new(1)).await.unwrap();
         first.propose(create("db")).await.outcome.unwrap();
-        let folders = Folders::new(10);
-        let (second, beginning) = town.start("b", &["nowhere", "a"], &folders).await.unwrap();
+        let dirs = Dirs::new(10);
+        let (second, beginning) = cluster.start("b", &["nowhere", "a"], &dirs).await.unwrap();
         let id = beginning.node;
         assert!(id != NodeId(1) && beginning.is_current);
         assert!(beginning.data.database("db").is_some());
@@ -187,8 +190,8 @@ fn a_node_that_joins_has_the_catalogue_and_an_id_it_keeps() {
         drop(second);
 
         // The node keeps its ID after losing its meta directory.
-        let folders = Folders { meta: SimDisk::new(20), data: folders.data.crash() };
-        let (_, beginning) = town.start("b", &["a"], &folders).await.unwrap();
+        let dirs = Dirs { meta: SimDisk::new(20), data: dirs.data.crash() };
+        let (_, beginning) = cluster.start("b", &["a"], &dirs).await.unwrap();
         assert_eq!(beginning.node, id);
         let members = first.current().members.iter().map(|info| info.node).collect::<Vec<_>>();
         assert_eq!(members, [NodeId(1), id]);
@@ -196,48 +199,48 @@ fn a_node_that_joins_has_the_catalogue_and_an_id_it_keeps() {
 }
 
 #[test]
-fn folders_of_another_cluster_do_not_join() {
-    in_town(2, |town| async move {
-        let (_first, _) = town.start("a", &[], &Folders::new(1)).await.unwrap();
-        let folders = Folders::new(10);
-        let (other, _) = town.start("b", &[], &folders).await.unwrap();
-        let empty = folders.after_power_cut();
+fn node_with_foreign_data_cannot_join() {
+    with_cluster(2, |cluster| async move {
+        let (_first, _) = cluster.start("a", &[], &Dirs::new(1)).await.unwrap();
+        let dirs = Dirs::new(10);
+        let (other, _) = cluster.start("b", &[], &dirs).await.unwrap();
+        let empty = dirs.after_power_cut();
         drop(other);
-        let (other, joined) = town.start("b", &["a"], &empty).await.expect("an empty node can join");
+        let (other, joined) = cluster.start("b", &["a"], &empty).await.expect("an empty node can join");
         assert_eq!(joined.node, NodeId(2));
         drop(other);
 
-        let folders = Folders::new(20);
-        let (other, _) = town.start("c", &[], &folders).await.unwrap();
+        let dirs = Dirs::new(20);
+        let (other, _) = cluster.start("c", &[], &dirs).await.unwrap();
         other.propose(create("db")).await.outcome.unwrap();
         drop(other);
-        let refused = town.start("c", &["a"], &folders.after_power_cut()).await.err();
+        let refused = cluster.start("c", &["a"], &dirs.after_power_cut()).await.err();
         assert_eq!(refused.as_deref(), Some(FOREIGN_DATA));
     });
 }
 
 #[test]
-fn nodes_that_all_moved_find_each_other_again_by_any_of_them() {
-    in_town(3, |town| async move {
-        let folders: Vec<Folders> = (1..4).map(|seed| Folders::new(10 * seed)).collect();
+fn cluster_recovers_after_all_addresses_change() {
+    with_cluster(3, |cluster| async move {
+        let dirs: Vec<Dirs> = (1..4).map(|seed| Dirs::new(10 * seed)).collect();
         let mut nodes = Vec::new();
-        for (at, (address, folders)) in ["a", "b", "c"].into_iter().zip(&folders).enumerate() {
+        for (at, (address, dirs)) in ["a", "b", "c"].into_iter().zip(&dirs).enumerate() {
             let join: &[&str] = if at == 0 { &[] } else { &["a"] };
-            nodes.push(town.start(address, join, folders).await.unwrap());
+            nodes.push(cluster.start(address, join, dirs).await.unwrap());
         }
         nodes[2].0.propose(create("db")).await.outcome.unwrap();
-        town.runtime.sleep(Duration::from_secs(5)).await;
-        town.all_gone();
+        cluster.runtime.sleep(Duration::from_secs(5)).await;
+        cluster.disconnect_all();
         drop(nodes);
 
         // Restart two of the three nodes at new addresses.
-        let again: Vec<Folders> = folders.iter().map(Folders::after_power_cut).collect();
-        let (second, beginning) = town.start("y", &["z"], &again[1]).await.unwrap();
+        let again: Vec<Dirs> = dirs.iter().map(Dirs::after_power_cut).collect();
+        let (second, beginning) = cluster.start("y", &["z"], &again[1]).await.unwrap();
         assert_eq!((beginning.node, beginning.is_current), (NodeId(2), false), "no quorum yet");
         assert!(beginning.data.database("db").is_some(), "local metadata is served");
-        let (third, _) = town.start("z", &["y"], &again[2]).await.unwrap();
+        let (third, _) = cluster.start("z", &["y"], &again[2]).await.unwrap();
         third.propose(create("new")).await.outcome.unwrap();
-        town.runtime.sleep(Duration::from_secs(1)).await;
+        cluster.runtime.sleep(Duration::from_secs(1)).await;
         let address = second.current().node(NodeId(3)).map(|node| node.tcp_address.clone());
         assert_eq!((second.current().database("new").is_some(), address.as_deref()), (true, Some("z")));
     });
