@@ -1,0 +1,104 @@
+//! Enforces the layers of `docs/internals/architecture.md`. Cargo enforces those between crates.
+
+use crate::source::{assert_none, files, product_files};
+
+/// The modules of the server crate, lowest layer first. A module may use lower layers only.
+const LAYERS: [&[&str]; 8] = [
+    &["error"],
+    &["cores"],
+    &["cluster", "stats", "auth"],
+    &["write", "read"],
+    &["statement"],
+    &["service"],
+    &["http", "input"],
+    &["server"],
+];
+
+/// The production implementations of the disk, socket and runtime traits.
+const GLOMMIO_USERS: [&str; 4] =
+    ["engine/src/disk/buffer.rs", "engine/src/disk/uring", "net/src/socket/uring.rs", "src/runtime/glommio/"];
+
+/// Code that does not run on a core, or that implements communication between cores.
+const LOCK_USERS: [&str; 4] = ["src/runtime/", "src/shell/", "src/client/", "src/bin/"];
+
+const PRODUCT: [&str; 3] = ["engine/src/", "net/src/", "src/"];
+
+fn layer(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|modules| modules.contains(&module))
+}
+
+/// Lists the occurrences of `words` in the product code below `dirs`, except below `allowed`.
+fn occurrences(dirs: &[&str], words: &[&str], allowed: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for (path, code) in product_files(dirs) {
+        if !allowed.iter().any(|prefix| path.starts_with(prefix)) {
+            let words = words.iter().filter(|word| code.contains(*word));
+            found.extend(words.map(|word| format!("{path}: {word}")));
+        }
+    }
+    found
+}
+
+#[test]
+fn every_server_module_has_a_layer() {
+    let (_, code) = &product_files(&["src/lib.rs"])[0];
+    let modules = code.lines().filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'));
+    let missing: Vec<_> = modules.filter(|module| layer(module).is_none()).map(str::to_owned).collect();
+    assert_none(&missing, "add these modules to LAYERS");
+}
+
+#[test]
+fn modules_use_lower_layers_only() {
+    let mut violations = Vec::new();
+    for (path, code) in product_files(&["src/"]) {
+        let module = path.split(['/', '.']).nth(1).unwrap_or_default();
+        let Some(own_layer) = layer(module) else { continue };
+        if code.contains("crate::{") {
+            violations.push(format!("{path}: write one `use crate::module` per module"));
+        }
+        for rest in code.split("crate::").skip(1) {
+            let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+            if used != module && layer(used).is_some_and(|layer| layer >= own_layer) {
+                violations.push(format!("{path} uses crate::{used}"));
+            }
+        }
+    }
+    violations.dedup();
+    assert_none(&violations, "a module may use lower layers only");
+}
+
+#[test]
+fn engine_and_net_use_no_other_workspace_crate() {
+    let manifests = files(|path| ["engine/Cargo.toml", "net/Cargo.toml"].contains(&path));
+    for (path, manifest) in manifests {
+        assert!(!manifest.lines().any(|line| line.starts_with("tidemark")), "{path}");
+    }
+}
+
+#[test]
+fn glommio_is_used_only_behind_the_io_traits() {
+    let mut violations = Vec::new();
+    for (path, code) in product_files(&PRODUCT) {
+        // The runtime crate has a module with the same name as the library.
+        let is_own_module = code.contains("runtime::{glommio") || code.contains("runtime::glommio;");
+        let uses_glommio = code.replace("runtime::glommio", "").contains("glommio::");
+        if uses_glommio && !is_own_module && !GLOMMIO_USERS.iter().any(|prefix| path.starts_with(prefix)) {
+            violations.push(path);
+        }
+    }
+    assert_none(&violations, "use the disk, socket and runtime traits instead of glommio");
+}
+
+#[test]
+fn engine_reads_no_clock_and_spawns_no_task() {
+    let words = ["SystemTime", "Instant::now", "thread::", "spawn(", "std::net"];
+    let violations = occurrences(&["engine/src/"], &words, &["engine/src/disk/uring"]);
+    assert_none(&violations, "the engine's caller provides time and tasks");
+}
+
+#[test]
+fn locks_and_atomics_stay_in_the_runtime() {
+    // `LocalMutex` serializes the tasks of one core, so it is allowed.
+    let words = [" Mutex", ":Mutex", "{Mutex", "RwLock", "sync::atomic"];
+    assert_none(&occurrences(&PRODUCT, &words, &LOCK_USERS), "a core owns its data; send it a message");
+}

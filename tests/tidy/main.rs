@@ -1,0 +1,8 @@
+//! Checks on the source tree: layering, import cycles, line width and vocabulary.
+//!
+//! The checks read source text, and rely on rustfmt's formatting.
+
+mod cycles;
+mod layers;
+mod source;
+mod text;
