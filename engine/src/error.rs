@@ -85,7 +85,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// The wire format of errors from remote queries. See docs/protocol/queries.md.
+/// The wire format of errors from remote queries. See docs/internals/protocol/queries.md.
 impl BinaryCodec for Error {
     fn put(&self, out: &mut Vec<u8>) {
         match self {

@@ -1,4 +1,4 @@
-//! The request and response messages for remote reads, specified in docs/protocol/queries.md.
+//! The request and response messages for remote reads, specified in docs/internals/protocol/queries.md.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -21,7 +21,7 @@
 //! row            varint  shape + 1
 //!                varint  zigzag-encoded delta-of-delta of the timestamp
 //!                varint  length of the rest of the row
-//!                values, encoded as in the batch (docs/formats/batch.md)
+//!                values, encoded as in the batch (docs/internals/formats/batch.md)
 //!                varint  batch number, only if versions are tracked
 //! ```
 //!

@@ -1,5 +1,5 @@
 //! An append-only log of checksummed records, stored in segments. It backs the WAL, the cluster metadata and
-//! the field types. The format is specified in docs/formats/journal.md.
+//! the field types. The format is specified in docs/internals/formats/journal.md.
 //!
 //! - [`Replay`] reads the records in order and distinguishes a torn tail from corruption. [`Replay::finish`]
 //!   returns a [`Journal`] that appends after the last record.

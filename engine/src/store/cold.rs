@@ -3,7 +3,7 @@
 //! Both operations write tens of kilobytes regardless of the row count, which is too costly to do after every
 //! request from a slow client. They therefore normally wait for the configured durations. They run within
 //! seconds only if their fixed cost is small relative to the data, such as after a bulk load. See
-//! docs/decisions/013-disk-writes-follow-the-data.md.
+//! docs/internals/decisions/013-disk-writes-follow-the-data.md.
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
 //! TSM files are immutable, columnar, sorted by series key and time, and contain their own index. The format
-//! is specified in `docs/formats/tsm.md`.
+//! is specified in `docs/internals/formats/tsm.md`.
 //!
 //! ```text
 //! "TideTSM1" · (block data · index page)… · tag pages · schema · top level · zeros · footer

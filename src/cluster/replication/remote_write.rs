@@ -13,7 +13,7 @@
 //!                 response   u8 0 if the gaps are durable, otherwise empty
 //! ```
 //!
-//! Batches are specified in `docs/formats/batch.md`. The coordinator has already validated them, so a replica
+//! Batches are specified in `docs/internals/formats/batch.md`. The coordinator has already validated them, so a replica
 //! stores each one in full. Other values use the standard encoding ([`binary`]).
 //!
 //! The epoch is the shard's ownership epoch as the sender knows it. A replica that knows a newer epoch

@@ -1,4 +1,4 @@
-//! Binary encoding of commands and of the cluster metadata, specified in docs/formats/meta.md.
+//! Binary encoding of commands and of the cluster metadata, specified in docs/internals/formats/meta.md.
 //!
 //! Primitive values use [`tidemark_engine::model::binary`]. The first byte of encoded metadata is its format
 //! version.

@@ -1,4 +1,4 @@
-//! Encoding of Raft messages and log entries, specified in docs/formats/meta.md. It is written by hand so
+//! Encoding of Raft messages and log entries, specified in docs/internals/formats/meta.md. It is written by hand so
 //! that only our own parser reads bytes from peers.
 //!
 //! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.

@@ -1,5 +1,5 @@
 //! Persistent storage for Raft: a journal with a snapshot followed by log entries. The format is specified in
-//! docs/formats/meta.md.
+//! docs/internals/formats/meta.md.
 //!
 //! A snapshot atomically replaces all earlier records. A journal from a release without clustering holds the
 //! commands and metadata of one node. It is read as a single-node group and rewritten at the first change.

@@ -1,5 +1,5 @@
 //! Write batches. Mailboxes, the WAL, replication and hints all use the same encoding, which is specified in
-//! docs/formats/batch.md.
+//! docs/internals/formats/batch.md.
 //!
 //! [`BatchBuilder`] builds a batch point by point. [`Batch::from_bytes`] validates all lengths once, so
 //! reading a [`Batch`] cannot fail. Series keys are prefix-compressed and rows are delta-encoded, so both
