@@ -23,6 +23,7 @@ mod large_requests;
 mod limits;
 mod machine;
 mod malformed;
+mod manual;
 mod move_in;
 mod nodes;
 #[path = "../oracle/mod.rs"]
