@@ -29,7 +29,8 @@ START_TIMEOUT_S = 120
 # The first request creates the shards, the index and the WAL. That is not a daily cost, so it is left out.
 WARM_UP_S = 15
 
-# Both servers read this file. influxd's monitor is on by default and would write more than most of these senders.
+# Both servers read this file. influxd's monitor is on by default and would write more than most of these
+# senders.
 CONFIG = """\
 reporting-disabled = true
 bind-address = "127.0.0.1:{rpc_port}"
