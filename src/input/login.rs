@@ -105,7 +105,7 @@ mod tests {
                     let is_valid = (user.as_str(), password.as_str()) == ("me", "right");
                     Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".to_owned()) })
                 });
-                client.write_all(input.as_bytes()).await.expect("sent");
+                client.write_all(input.as_bytes()).await.expect("failed to send to the server");
                 let mut server: BoxStream = Box::new(server);
                 login(&mut server, &authenticate, &runtime).await
             });

@@ -349,7 +349,7 @@ mod tests {
 
         async fn line(client: &mut BufReader<Pipe>) -> String {
             let mut text = String::new();
-            client.read_line(&mut text).await.expect("a response");
+            client.read_line(&mut text).await.expect("failed to read a response");
             text
         }
 
@@ -368,19 +368,26 @@ mod tests {
                             .get_mut()
                             .write_all(format!("{body}bad\nm v=1,\n\n").as_bytes())
                             .await
-                            .expect("sent");
+                            .expect("failed to send to the server");
                         assert_eq!(line(&mut client).await, "unable to parse 'bad': missing fields\n");
                         assert_eq!(
                             line(&mut client).await,
                             "unable to parse 'm v=1,': invalid field format\n"
                         );
                         assert_eq!(line(&mut client).await, "ok 252\n");
-                        client.get_mut().write_all(b"\nm v=1 1000").await.expect("sent");
+                        client
+                            .get_mut()
+                            .write_all(b"\nm v=1 1000")
+                            .await
+                            .expect("failed to send to the server");
                         assert_eq!(line(&mut client).await, "ok 0\n");
-                        client.get_mut().close().await.expect("closed");
+                        client.get_mut().close().await.expect("failed to close");
                         assert_eq!(line(&mut client).await, "");
                     };
-                    zip(input.serve(Box::new(server)), run_client).await.0.expect("served")
+                    zip(input.serve(Box::new(server)), run_client)
+                        .await
+                        .0
+                        .expect("failed to serve the connection")
                 });
                 assert_eq!((stats.points, stats.lines, stats.lines_bad), (251, 253, 2));
                 assert_eq!(rows(&writer).len(), 251);
@@ -396,14 +403,17 @@ mod tests {
             let runtime = simulation.runtime();
             simulation.block_on(async move {
                 let run_client = async move {
-                    client.write_all(b"m v=1 1\nm v=2 2").await.expect("sent");
+                    client.write_all(b"m v=1 1\nm v=2 2").await.expect("failed to send to the server");
                     runtime.sleep(Duration::from_millis(500)).await;
                     assert_eq!(rows(&writer).len(), 0);
                     runtime.sleep(Duration::from_millis(700)).await;
                     assert_eq!(rows(&writer).len(), 1, "the unterminated line should stay buffered");
-                    client.close().await.expect("closed");
+                    client.close().await.expect("failed to close");
                 };
-                zip(input.serve(Box::new(server)), run_client).await.0.expect("served");
+                zip(input.serve(Box::new(server)), run_client)
+                    .await
+                    .0
+                    .expect("failed to serve the connection");
             });
         }
 
@@ -417,13 +427,16 @@ mod tests {
             *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
             simulation.block_on(async move {
                 let run_client = async move {
-                    client.write_all(b"m v=1 1\n\n").await.expect("sent");
+                    client.write_all(b"m v=1 1\n\n").await.expect("failed to send to the server");
                     runtime.sleep(Duration::from_secs(2)).await;
                     *writer.backend().fail.borrow_mut() = None;
                     let mut client = BufReader::new(client);
                     assert_eq!(line(&mut client).await, "ok 1\n");
                 };
-                zip(input.serve(Box::new(server)), run_client).await.0.expect("served");
+                zip(input.serve(Box::new(server)), run_client)
+                    .await
+                    .0
+                    .expect("failed to serve the connection");
             });
 
             let simulation = Simulation::new(6);
@@ -431,7 +444,7 @@ mod tests {
             let input = self::input(&simulation, "nope");
             simulation.block_on(async move {
                 let run_client = async move {
-                    client.write_all(b"m v=1 1\n\n").await.expect("sent");
+                    client.write_all(b"m v=1 1\n\n").await.expect("failed to send to the server");
                     let mut client = BufReader::new(client);
                     assert_eq!(line(&mut client).await, "database not found: \"nope\"\n");
                     assert_eq!(line(&mut client).await, "");

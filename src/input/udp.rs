@@ -164,7 +164,7 @@ impl<B: Backend + 'static> UdpInput<B> {
                 None => self.flush(&mut current, batches),
                 Some(Err(error)) => {
                     add(&self.counters.receive_errors, 1);
-                    tracing::warn!(%error, "udp receive failed");
+                    tracing::warn!(%error, "failed to receive a udp datagram");
                     self.runtime.sleep(ERROR_BACKOFF).await;
                 }
                 Some(Ok(_)) => {

@@ -69,7 +69,8 @@ impl TypesDb {
     }
 }
 
-/// Returns a fallback name for value `at` of `count`, used when `types.db` lists too few names.
+/// Returns a fallback name for the value at `index` among `count` values. Used when `types.db` lists too few
+/// names.
 fn name_by_position(at: usize, count: usize) -> ByteString {
     if count == 1 { b"value".to_vec() } else { at.to_string().into_bytes() }
 }

@@ -198,7 +198,8 @@ mod tests {
     use super::*;
 
     fn check(line: &str, want: &str) {
-        let templates = Templates::new(&["measurement.host".to_owned()], &[], ".").expect("templates");
+        let templates = Templates::new(&["measurement.host".to_owned()], &[], ".")
+            .expect("failed to parse the templates");
         let got = match parse_line(&templates, line.as_bytes(), 7) {
             ParsedLine::Point(parsed_path, value, timestamp) => {
                 let mut points = Points::default();

@@ -203,10 +203,10 @@ mod tests {
         Templates::new(&lines, &["dc=x".to_owned()], "_")
     }
 
-    /// Checks the result of applying the templates. `want` is `measurement field tags`.
+    /// Checks the result of applying the templates. `expected` is `measurement field tags`.
     fn check(lines: &[&str], path: &str, want: &str) {
-        let parsed = templates(lines).expect("good templates").apply(path.as_bytes());
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
+        let parsed = templates(lines).expect("failed to parse the templates").apply(path.as_bytes());
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("invalid UTF-8");
         let tags = parsed.tags.iter().map(|(key, value)| format!("{}={}", text(key), text(value)));
         let tags = tags.collect::<Vec<_>>().join(",");
         assert_eq!(format!("{} {} {tags}", text(&parsed.measurement), text(&parsed.field)), want, "{path}");
@@ -262,7 +262,8 @@ mod tests {
             assert!(templates(&[line]).is_err(), "{line}");
         }
         assert_eq!(
-            templates(&["a.* measurement", "a.* measurement*"]).expect_err("the filter is a duplicate"),
+            templates(&["a.* measurement", "a.* measurement*"])
+                .expect_err("a duplicate filter must be rejected"),
             "duplicate filter 'a.*' found at position: 1"
         );
     }

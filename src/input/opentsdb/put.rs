@@ -234,8 +234,10 @@ mod tests {
             (WriteError::Timeout, 503, Some("1")),
         ] {
             let response = error_response(&error);
-            let retry_after =
-                response.headers().get(RETRY_AFTER).map(|value| value.to_str().expect("digits"));
+            let retry_after = response
+                .headers()
+                .get(RETRY_AFTER)
+                .map(|value| value.to_str().expect("Retry-After is not ASCII"));
             assert_eq!((response.status().as_u16(), retry_after), (status, seconds), "{error}");
         }
     }
@@ -243,7 +245,7 @@ mod tests {
     #[test]
     fn json_numbers_may_be_quoted_or_unquoted() {
         let check = |text: &str, want: Result<&str, &str>| {
-            let put = DataPoint::from_json(&serde_json::from_str(text).expect("JSON")).map(|put| {
+            let put = DataPoint::from_json(&serde_json::from_str(text).expect("invalid JSON")).map(|put| {
                 let mut points = Points::default();
                 put.add_to(&mut points);
                 to_lines(&points).join("\n")
