@@ -30,8 +30,18 @@ pub async fn run(
             slices,
             &owners.unreachable_nodes(),
         ) {
+            let Command::CreateShardGroup { database, retention_policy, timestamp, .. } = command.clone()
+            else {
+                continue;
+            };
             if let Err(error) = cores.propose(command).await {
-                tracing::warn!(%error, "failed to precreate a shard group");
+                tracing::warn!(
+                    %error,
+                    database,
+                    retention_policy,
+                    timestamp,
+                    "failed to precreate a shard group"
+                );
             }
         }
     }
@@ -98,9 +108,10 @@ pub mod tests {
             },
         ];
         for command in commands {
-            apply(&mut data, &command).expect("applies");
+            apply(&mut data, &command).expect("failed to apply the command");
         }
-        let group = data.retention_policy("db", "").expect("policy").shard_groups[0].clone();
+        let group =
+            data.retention_policy("db", "").expect("retention policy not found").shard_groups[0].clone();
         (data, group)
     }
 
@@ -111,9 +122,9 @@ pub mod tests {
         assert_eq!(due_commands(&data, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
         let commands = due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]);
         assert_eq!(commands.len(), 1);
-        apply(&mut data, &commands[0]).expect("creates the group");
+        apply(&mut data, &commands[0]).expect("failed to create the shard group");
         assert_eq!(due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
-        let policy = data.retention_policy("db", "").expect("policy");
+        let policy = data.retention_policy("db", "").expect("retention policy not found");
         assert_eq!(policy.shard_groups[1].start, group.end);
     }
 }

@@ -4,9 +4,9 @@
 //! The store never delays a write. Lines are buffered in memory and flushed every few seconds, so a crash can
 //! lose the latest ones.
 //!
-//! A line belongs to a database id, not to a name. It is hidden as soon as that id disappears from this
-//! node's metadata, and erased by the next flush. A node that was down during the drop does the same after it
-//! catches up.
+//! Lines are associated with a database id rather than a name. They are hidden as soon as that id disappears
+//! from this node's metadata, and erased by the next flush. A node that was down during the drop does the
+//! same after it catches up.
 //!
 //! A journal record is a list of [`Reject`]s. Version 2 appends a list with the database id of each.
 
@@ -87,7 +87,7 @@ pub struct RejectStore<D: Disk> {
     segments: RefCell<VecDeque<Segment>>,
     buffer: Rc<RejectBuffer>,
     view: View,
-    /// Keeps a reader from seeing the journal while it changes.
+    /// Prevents reads of the journal while it is being modified.
     access: LocalMutex,
 }
 
@@ -115,7 +115,7 @@ impl<D: Disk> RejectStore<D> {
             tracing::warn!(
                 file = corruption.file,
                 offset = corruption.offset,
-                what = corruption.reason,
+                reason = corruption.reason,
                 "the journal of rejected lines is corrupt"
             );
         }
@@ -186,7 +186,8 @@ impl<D: Disk> RejectStore<D> {
         Ok(found.entries.into_iter().rev().map(|(_, reject)| reject).collect())
     }
 
-    /// Reads the newest wanted lines from the journal, except expired ones and those of dropped databases.
+    /// Reads the newest lines that match `filter` from the journal, except expired ones and those of dropped
+    /// databases.
     async fn read(
         &self,
         meta: &ClusterMeta,
@@ -258,7 +259,7 @@ fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
     decode_exact::<Vec<Reject>>(body).unwrap_or_default().into_iter().map(|reject| (None, reject)).collect()
 }
 
-/// Records that the segment which starts at sequence `first` holds these lines.
+/// Updates the summary of the segment that starts at `first_sequence` with these lines.
 fn record_in_segment(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
     let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
     let databases = entries.iter().map(|(id, _)| *id);
@@ -286,7 +287,9 @@ mod tests {
 
     fn apply_commands(view: &View, commands: &[Command]) {
         let mut meta = ClusterMeta::clone(&view.current());
-        commands.iter().for_each(|command| _ = apply(&mut meta, command).expect("applies"));
+        commands
+            .iter()
+            .for_each(|command| _ = apply(&mut meta, command).expect("failed to apply the command"));
         view.install(meta.into());
     }
 
@@ -298,7 +301,7 @@ mod tests {
     }
 
     fn reject(time_ns: i64, database: &str, line: String) -> (DatabaseId, Reject) {
-        let id = view().current().database(database).expect("a or b").id;
+        let id = view().current().database(database).expect("database not found").id;
         let (database, reason, sender) = (database.to_owned(), "why".to_owned(), "me".to_owned());
         let reject = Reject {
             time_ns,
@@ -313,7 +316,13 @@ mod tests {
     }
 
     async fn lines(rejects: &RejectStore<SimDisk>, database: &str, now: i64) -> Vec<String> {
-        rejects.list(database, now).await.expect("a list").into_iter().map(|reject| reject.line).collect()
+        rejects
+            .list(database, now)
+            .await
+            .expect("failed to list rejected lines")
+            .into_iter()
+            .map(|reject| reject.line)
+            .collect()
     }
 
     #[test]
@@ -323,17 +332,19 @@ mod tests {
             let disk = SimDisk::new(1);
             let buffer = Rc::<RejectBuffer>::default();
             buffer.add(vec![reject(1, "a", "one".into())]);
-            let rejects =
-                RejectStore::open(disk.clone(), Rc::clone(&buffer), view()).await.expect("it opens");
+            let rejects = RejectStore::open(disk.clone(), Rc::clone(&buffer), view())
+                .await
+                .expect("failed to open the store");
             buffer.add(vec![reject(2, "b", "two".into())]);
             assert_eq!(lines(&rejects, "", 3).await, ["two", "one"], "buffered lines must be listed");
-            rejects.close(3).await.expect("written");
-            let rejects = RejectStore::open(disk, Rc::clone(&buffer), view()).await.expect("it opens");
+            rejects.close(3).await.expect("failed to close the store");
+            let rejects =
+                RejectStore::open(disk, Rc::clone(&buffer), view()).await.expect("failed to open the store");
             buffer.add(vec![reject(AGE_MAX_NS, "a", "three".into())]);
-            rejects.flush(AGE_MAX_NS).await.expect("written");
+            rejects.flush(AGE_MAX_NS).await.expect("failed to flush the store");
             assert_eq!(lines(&rejects, "a", AGE_MAX_NS).await, ["three", "one"]);
             assert_eq!(lines(&rejects, "a", AGE_MAX_NS + 2).await, ["three"]);
-            rejects.flush(3 * AGE_MAX_NS).await.expect("written");
+            rejects.flush(3 * AGE_MAX_NS).await.expect("failed to flush the store");
             assert!(rejects.segments.borrow().is_empty());
         });
     }
@@ -342,14 +353,24 @@ mod tests {
     fn oldest_rejects_are_evicted_at_the_size_limit() {
         let simulation = Simulation::new(1);
         simulation.block_on(async move {
-            let rejects = RejectStore::open(SimDisk::new(1), Rc::default(), view()).await.expect("it opens");
+            let rejects = RejectStore::open(SimDisk::new(1), Rc::default(), view())
+                .await
+                .expect("failed to open the store");
             for at in 0..40 {
                 rejects.buffer.add(vec![reject(at, "a", format!("{at}{}", "x".repeat(900_000)))]);
-                rejects.flush(at).await.expect("written");
-                assert!(rejects.journal.live_bytes() <= BYTES_MAX, "{}", rejects.journal.live_bytes());
+                rejects.flush(at).await.expect("failed to flush the store");
+                assert!(
+                    rejects.journal.live_bytes() <= BYTES_MAX,
+                    "journal is too large: {} bytes",
+                    rejects.journal.live_bytes()
+                );
             }
             let retained = lines(&rejects, "a", 40).await;
-            assert!(retained.len() >= 3 && retained[0].starts_with("39x"), "{}", retained.len());
+            assert!(
+                retained.len() >= 3 && retained[0].starts_with("39x"),
+                "unexpected lines after eviction ({} retained)",
+                retained.len()
+            );
         });
     }
 
@@ -357,35 +378,39 @@ mod tests {
     fn rejects_of_dropped_database_are_hidden_then_erased() {
         Simulation::new(1).block_on(async move {
             let (disk, current) = (SimDisk::new(1), view());
-            let rejects =
-                RejectStore::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            let rejects = RejectStore::open(disk.clone(), Rc::default(), current.clone())
+                .await
+                .expect("failed to open the store");
             // Records of version 1 have no ids.
             let mut record = Record::new();
             record.extend_from_slice(&encode(&vec![
                 reject(1, "a", "a1".into()).1,
                 reject(1, "b", "b1".into()).1,
             ]));
-            rejects.journal.append_record(record).await.expect("written");
-            rejects.journal.close().await.expect("closed");
-            let rejects =
-                RejectStore::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            rejects.journal.append_record(record).await.expect("failed to write");
+            rejects.journal.close().await.expect("failed to close");
+            let rejects = RejectStore::open(disk.clone(), Rc::default(), current.clone())
+                .await
+                .expect("failed to open the store");
             assert_eq!(lines(&rejects, "", 1).await, ["b1", "a1"]);
             rejects.buffer.add(vec![reject(2, "a", "a2".into()), reject(2, "b", "b2".into())]);
-            rejects.flush(2).await.expect("written");
+            rejects.flush(2).await.expect("failed to flush the store");
             rejects.buffer.add(vec![reject(3, "a", "a3".into())]);
 
             apply_commands(&current, &[Command::DropDatabase { name: "a".into() }, create("a")]);
             assert_eq!(lines(&rejects, "", 3).await, ["b2", "b1"]);
-            rejects.flush(3).await.expect("written");
+            rejects.flush(3).await.expect("failed to flush the store");
             rejects.buffer.add(vec![reject(4, "b", "b4".into())]);
-            rejects.close(4).await.expect("written");
+            rejects.close(4).await.expect("failed to close the store");
 
             // Stale metadata must not erase anything.
-            let rejects =
-                RejectStore::open(disk.clone(), Rc::default(), View::default()).await.expect("opens");
-            rejects.close(4).await.expect("written");
+            let rejects = RejectStore::open(disk.clone(), Rc::default(), View::default())
+                .await
+                .expect("failed to open the store");
+            rejects.close(4).await.expect("failed to close the store");
             // With the metadata from before the drop, any line that was only hidden would be listed.
-            let rejects = RejectStore::open(disk, Rc::default(), view()).await.expect("opens");
+            let rejects =
+                RejectStore::open(disk, Rc::default(), view()).await.expect("failed to open the store");
             assert_eq!(lines(&rejects, "", 4).await, ["b4", "b2", "b1"]);
         });
     }

@@ -3,14 +3,15 @@
 //! The service runs on core 0 of the leader. Every `run-interval`, it performs a round:
 //!
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
-//! 2. Send new watches to every core of every node, and collect the late points that the previous watches
-//!    recorded ([`other_nodes`]).
+//! 2. Send new watches (the source and progress of each query) to every core of every node, and collect the
+//!    time ranges that received late points since the previous round ([`other_nodes`]).
 //! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
 //!    late points and those that failed earlier.
 //! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart.
 //!
-//! Recomputing a window replaces its result with that of the points that remain. So outside the schedule a
-//! window is computed only if it received a late point, and never if part of its source may have expired.
+//! Recomputing a window overwrites its result using only the source points that still exist. A window is
+//! therefore recomputed outside the schedule only if it received a late point, and never if part of its
+//! source data may have expired.
 //!
 //! A crash can miss late points that were not persisted yet, and those that arrive before the first round
 //! after startup. It never skips a scheduled window.
@@ -84,8 +85,9 @@ type Key = (DatabaseId, String);
 struct Progress {
     last_run: Option<i64>,
     pending: TimeRangeSet,
-    /// The part of `pending` that the schedule requested. It is computed even if it has begun to expire,
-    /// which is true of every window as long as the retention period. Not persisted.
+    /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
+    /// data has expired, because otherwise a window as long as the retention period would never be computed.
+    /// Not persisted.
     scheduled: TimeRangeSet,
     error: String,
     /// Whether the last round left work unfinished.
@@ -108,7 +110,7 @@ pub struct Service {
     progress: BTreeMap<Key, Progress>,
     /// Each query's text and its parsed definition.
     definitions: BTreeMap<Key, (String, Definition)>,
-    /// Some core may hold watches, possibly those of a former leader.
+    /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     other_nodes: OtherNodes,
     /// The time of the last scheduled round. Any query that is new now was created after it.
@@ -325,7 +327,8 @@ impl Service {
     /// Computes the pending windows of one query (step 3).
     async fn run_job(&mut self, job: &Job, now: i64) {
         let Some(progress) = self.progress.get_mut(&job.key) else { return };
-        // Marks have a fixed length, but windows may not, so widen them to whole windows.
+        // Late ranges have a fixed granularity, but window lengths can vary, so align them to window
+        // boundaries.
         let widened: Vec<_> =
             progress.pending.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending = TimeRangeSet::new(&widened);
@@ -352,7 +355,7 @@ impl Service {
     /// because a late point may have waited long for its run.
     fn next_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
         let progress = self.progress.get_mut(&job.key)?;
-        // Retention follows the real clock, whatever time a request names.
+        // Retention uses the wall clock, even if a run request specifies an earlier time.
         let now = now.max(self.cores.runtime().wall_ns());
         remove_expired(&mut progress.pending, &job.definition, &self.cores.view().current(), now);
         progress.scheduled.as_slice().iter().for_each(|range| progress.pending.add(*range));
@@ -427,7 +430,7 @@ impl Service {
         }
     }
 
-    /// Persists the progress that has changed since `before` (step 4).
+    /// Persists the progress that differs from `previous_progress` (step 4).
     async fn persist_progress(&self, before: &BTreeMap<Key, Progress>) {
         let changed = self.progress.iter().filter(|(key, progress)| before.get(*key) != Some(progress));
         let runs: Vec<_> = changed
@@ -448,8 +451,8 @@ impl Service {
     }
 }
 
-/// Returns the id of a query's watches. It is the same in every round and on every leader, so that a mark can
-/// be matched however late it arrives. A collision only causes needless recomputation.
+/// Returns the id of a query's watches. It is the same in every round and on every leader, so that delayed
+/// responses can still be matched to the query. A collision only causes unnecessary recomputation.
 fn watch_id((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
@@ -464,7 +467,7 @@ fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, data: &Clu
         if oldest > i64::MIN {
             ranges.remove_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
         }
-        // The policy may have been shorter when these were deleted.
+        // Also exclude deleted shard groups, which may have expired under a shorter retention duration.
         for group in
             policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > oldest)
         {
@@ -513,12 +516,13 @@ mod tests {
     #[test]
     fn deleted_group_stays_expired_under_a_longer_policy() {
         let (mut data, group) = with_group(0, 1_000 * HOUR);
-        apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end }).expect("applies");
-        let policy = &data.retention_policy("db", "").expect("a policy").name;
+        apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end })
+            .expect("failed to apply the command");
+        let policy = &data.retention_policy("db", "").expect("retention policy not found").name;
         let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
         let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
-        let definition =
-            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+        let definition = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+            .expect("failed to parse the continuous query");
         let mut ranges = TimeRangeSet::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
         remove_expired(&mut ranges, &definition, &data, group.end);
         assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);

@@ -1,8 +1,8 @@
 //! Collects the late points that other nodes received.
 //!
-//! The node that receives a write records its late points. Every round, before it runs any query, the leader
-//! sends each other node the new watches and collects what the old ones recorded. A node that misses rounds
-//! keeps recording, and returns its marks when it responds again.
+//! The node that receives a write records the time ranges of its late points. In every round, before it runs
+//! any query, the leader sends the new watches to each other node and collects the recorded ranges. A node
+//! that misses rounds keeps recording, and returns its ranges when it is reachable again.
 //!
 //! A node on an older release rejects this request. Its late points are not recomputed.
 
@@ -21,7 +21,7 @@ use crate::statement::cluster_queries::NodeRequest;
 /// How long a round waits for a node. A later response is used by a later round.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The RPC timeout. The node clears its marks when it responds, so a lost response loses them.
+/// The RPC timeout. A node clears its recorded ranges when it responds, so they are lost if the response is.
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's state for every other node.
@@ -65,7 +65,8 @@ impl Exchange {
         ended.and_then(|response| response.try_recv().ok()).unwrap_or_default()
     }
 
-    /// Returns the node's marks if it confirms the new watches in time.
+    /// Sends `watches` to the node and returns its recorded ranges. Returns `None` if the node is
+    /// unreachable, an earlier request is still in flight, or no response arrives in time.
     async fn call(
         &mut self,
         nodes: &dyn Nodes,

@@ -184,8 +184,8 @@ fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
 }
 
-/// Returns a bound on how many windows before its own a result reads. A transformation of an aggregate,
-/// such as `derivative(mean(v))`, reads one.
+/// Returns an upper bound on the number of preceding windows that a window's result depends on. A
+/// transformation of an aggregate, such as `derivative(mean(v))`, depends on one.
 fn earlier_windows_read(select: &SelectStatement) -> usize {
     let per_field = select.fields.iter().map(|field| {
         let mut nested = 0;
@@ -234,7 +234,8 @@ mod tests {
             "CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m \
              GROUP BY {dimensions} END"
         );
-        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query")
+        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+            .expect("failed to parse the continuous query")
     }
 
     /// Checks the due run's range and the new `last_run`. `now` is in seconds; other times are in minutes.
@@ -303,7 +304,7 @@ mod tests {
         // The day of 23 hours that begins 2000-04-02T08:00Z.
         let day = 954_662_400 * SECOND;
         assert_eq!(zoned.due(Some(day), day + 23 * HOUR - 1), None);
-        let run = zoned.due(Some(day), day + 23 * HOUR).expect("due");
+        let run = zoned.due(Some(day), day + 23 * HOUR).expect("no run is due");
         assert_eq!(zoned.range(run, run), TimeRange::new(day, day + 23 * HOUR));
         assert_eq!(zoned.closed_before(day), day);
         assert_eq!((offset.grain(), zoned.grain()), (10 * MINUTE, 15 * MINUTE));
@@ -322,8 +323,8 @@ mod tests {
     fn transformation_reads_the_previous_window() {
         let check = |select: &str, end: i64| {
             let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
-            let query =
-                Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+            let query = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+                .expect("failed to parse the continuous query");
             assert_eq!(query.windows_reading(TimeRange::new(1, 2)), TimeRange::new(0, end * MINUTE));
         };
         check("SELECT mean(v) INTO n FROM m", 1);
@@ -335,10 +336,11 @@ mod tests {
         let text = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE \
                     time > now() - 1h AND host = 'a' GROUP BY time(1m) END";
         let info = ContinuousQueryInfo { name: "cq".into(), query: text.into() };
-        let select =
-            Definition::parse(&info, 0).expect("a query").select_over(TimeRange::new(0, 60 * SECOND), 0);
+        let select = Definition::parse(&info, 0)
+            .expect("failed to parse the continuous query")
+            .select_over(TimeRange::new(0, 60 * SECOND), 0);
         assert_eq!(
-            select.expect("a statement").to_string(),
+            select.expect("failed to build the statement").to_string(),
             "SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE (host = 'a') AND time >= '1970-01-01T00:00:00Z' \
              AND time < '1970-01-01T00:01:00Z' GROUP BY time(1m)"
         );
@@ -349,7 +351,7 @@ mod tests {
         let sources = |select: &str| {
             let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
             Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
-                .expect("a query")
+                .expect("failed to parse the continuous query")
                 .sources()
                 .len()
         };

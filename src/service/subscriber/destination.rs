@@ -45,9 +45,9 @@ pub struct Destination {
 #[derive(Debug)]
 pub enum SendOutcome {
     Done,
-    /// A transient failure. A retry may succeed.
+    /// A retry may succeed.
     Failed(String),
-    /// A permanent failure.
+    /// A retry would fail too.
     Rejected(String),
 }
 
@@ -122,7 +122,7 @@ impl Destination {
         })
     }
 
-    /// Sends lines with nanosecond timestamps. Unless the result is `Done`, the connection must be discarded.
+    /// Sends lines with nanosecond timestamps. Unless the result is `Sent`, the connection must be discarded.
     pub async fn send(
         &self,
         connection: &mut Connection,
@@ -269,13 +269,13 @@ mod tests {
 
     #[test]
     fn url_is_parsed_into_its_components() {
-        let http = Destination::parse("http://me:p%40ss@h:9092/base/").expect("a URL");
+        let http = Destination::parse("http://me:p%40ss@h:9092/base/").expect("failed to parse the URL");
         assert_eq!(
             (http.scheme, http.host.as_str(), http.port, http.path.as_str()),
             (Scheme::Http, "h", 9092, "/base")
         );
         assert_eq!(http.authorization.as_deref(), Some("Basic bWU6cEBzcw=="));
-        let udp = Destination::parse("udp://[::1]:9093").expect("a URL");
+        let udp = Destination::parse("udp://[::1]:9093").expect("failed to parse the URL");
         assert_eq!((udp.scheme, udp.host.as_str(), udp.authorization), (Scheme::Udp, "::1", None));
         assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".to_owned()));
         assert!(Destination::parse("http://h").is_err());
@@ -294,7 +294,7 @@ mod tests {
             ("224.0.0.1", false),
             ("::1", true),
         ] {
-            assert_eq!(is_allowed(address.parse().expect("an address")), want, "{address}");
+            assert_eq!(is_allowed(address.parse().expect("invalid IP address")), want, "{address}");
         }
     }
 

@@ -26,7 +26,7 @@ use destination::{Connection, Destination, SendOutcome};
 /// Limit on the bytes in one queue on one core.
 const QUEUE_BYTES_MAX: u64 = 16 << 20;
 
-/// Passes over all destinations before a request body is dropped.
+/// The maximum number of passes over all destinations before a request body is dropped.
 const ROUNDS_MAX: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -338,7 +338,7 @@ mod tests {
         let database = Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true };
         for command in [database, create("one", SubscriptionMode::All), create("two", SubscriptionMode::Any)]
         {
-            apply(&mut data, &command).expect("applies");
+            apply(&mut data, &command).expect("failed to apply the command");
         }
         let counts: Vec<_> =
             required_queues(&data).into_iter().map(|queue| (queue.name, queue.urls.len())).collect();
