@@ -6,7 +6,7 @@ pub enum Consistency {
     /// One replica, or a durable hint.
     Any,
     /// Like `Any`, but also waits for every replica that responds promptly, so that a statement's writes are
-    /// visible on all nodes. Internal only.
+    /// visible on all nodes. Clients cannot request this level.
     Reachable,
     #[default]
     One,
@@ -31,7 +31,7 @@ impl Consistency {
         matches!(self, Self::Any | Self::Reachable)
     }
 
-    /// Returns the number of acknowledgments required from `owners` replicas.
+    /// Returns the number of acknowledgments required from `replica_count` replicas.
     pub fn required(self, owners: usize) -> usize {
         match self {
             Self::Any | Self::Reachable | Self::One => 1,

@@ -198,7 +198,8 @@ mod tests {
         (v1, status >= 500 || matches!(status, 401 | 403 | 413 | 429))
     }
 
-    /// Has no catch-all arm, so that a new kind of error needs a decision here.
+    /// Returns the expected result of `telegraf_retries`. The match is exhaustive, so that every new error
+    /// variant must be classified.
     fn should_be_retried(error: &WriteError) -> (bool, bool) {
         use WriteError::*;
         match error {

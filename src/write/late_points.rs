@@ -1,13 +1,13 @@
 //! Tracks late points: writes to windows that a continuous query has already computed.
 //!
-//! A [`LateWatch`] names a query's source and how far the query has read. Each core records which earlier
-//! windows are written to, and returns those marks when it receives new watches. A body is checked only after
-//! it is stored, so a query that advances its watch before reading either sees the points or gets a mark for
-//! them.
+//! A [`LateWatch`] identifies a query's source and the time up to which it has been computed. Each core
+//! records the earlier time ranges that receive writes, and returns them as [`LateMark`]s when it receives
+//! new watches. A write is checked only after it is stored, so if a query advances its watch before reading,
+//! each point is either visible to the query or recorded as late.
 //!
-//! A node that the leader cannot reach keeps outdated watches while more windows are computed. So a point
-//! also counts as late if its window had ended when it was received. The leader ignores windows that are not
-//! due.
+//! A node that the leader cannot reach keeps outdated watches while more windows are computed. A point
+//! therefore also counts as late if its window had already ended when it was received. The leader ignores
+//! windows that are not due.
 
 use std::cell::{Cell, RefCell};
 
@@ -86,9 +86,9 @@ binary_struct!(LateWatch { id, database, retention_policy, measurement, before, 
 binary_struct!(LateMark { watch_id, ranges });
 
 impl LateWatch {
-    /// Returns the start of the range of length `grain` that holds `time`.
+    /// Returns the start of the time bucket that contains `time`. Buckets are aligned to the query's windows.
     fn grain_start(&self, time: i64) -> i64 {
-        // The watch may come from another node.
+        // Guard against a non-positive bucket length, because the watch may come from another node.
         let grain = i128::from(self.grain.max(1));
         time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
     }
@@ -99,7 +99,7 @@ impl LateWatch {
     }
 }
 
-/// Gives every core of this node new watches, and returns what they recorded for the old ones.
+/// Installs new watches on every core of this node, and returns the late ranges recorded for the old ones.
 pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
     let mut marks = Vec::new();
     for core in 0..cores.count() {
@@ -120,7 +120,7 @@ pub struct LateTracker {
 }
 
 impl LateTracker {
-    /// Replaces the watches and returns the marks recorded for the previous ones.
+    /// Replaces the watches and returns the late ranges recorded for the previous ones.
     pub fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
@@ -160,7 +160,7 @@ pub struct LateRecorder<'a> {
     late: &'a LateTracker,
     database: &'a str,
     retention_policy: &'a str,
-    /// When the body was received, ns.
+    /// The time when the request was received, in nanoseconds.
     now: i64,
     generation: u64,
     /// For each shape id, the watches that match its measurement, each with the last range seen.

@@ -6,8 +6,8 @@
 //!    per shard. Missing shard groups are created.
 //! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
 //! 5. If points were dropped, report the reason for the first such line.
-//! 6. Record late points ([`late_points`]) and copy points to subscriptions ([`subscription_tap`]). The caller, which knows the
-//!    client, records rejected lines ([`rejects`]).
+//! 6. Record late points ([`late_points`]) and copy points to subscriptions ([`subscription_tap`]). The
+//!    caller records rejected lines ([`rejects`]), because only it knows the client.
 //!
 //! Points from other protocols ([`Points`]) enter at step 3.
 //!
@@ -70,7 +70,7 @@ pub trait Backend {
     async fn create_shard_group(&self, database: &str, policy: &str, timestamp: i64)
     -> Result<(), MetaError>;
 
-    /// Issues the version of a new batch: an HLC timestamp and a node.
+    /// Returns the version for a new batch: a hybrid logical clock (HLC) timestamp and this node's id.
     fn version(&self) -> (u64, u64);
 
     /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
@@ -354,7 +354,7 @@ impl<B: Backend> Writer<B> {
         {
             router.may_be_stored |= match result {
                 Ok(_) | Err(WriteError::ConsistencyNotMet(_) | WriteError::Timeout) => true,
-                // A cluster stores the rows that fit.
+                // In a cluster, oversized batches are split, so the rows within the size limit were stored.
                 Err(WriteError::TooLarge(_)) => self.backend.metadata().nodes.len() > 1,
                 Err(_) => false,
             };

@@ -1,9 +1,10 @@
 //! Routes each point to a shard group by time, to a shard by hash, and into that shard's batch. The router
 //! does no I/O; it pauses when it needs the caller to create a shard group.
 //!
-//! A body repeats its series, shapes and time ranges. The router therefore caches the last location of each
-//! series and the last shape of each batch, so a typical point costs two comparisons and a copy of its
-//! values. A router handles one body at a time and reuses its memory.
+//! Points in one write request usually share series, shapes (a measurement with its field names and types)
+//! and time ranges. The router therefore caches the last location of each series and the last shape of each
+//! batch, so a typical point costs two comparisons and a copy of its values. A router handles one request at
+//! a time and reuses its memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use tidemark_line_protocol::{Flow, Point, Rejection, Sink, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
-/// The caller should send the batches at this count, because a body may touch any number of shard groups.
+/// Flush threshold for the number of pending batches. A request may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
-/// The caller should send the batches at this total size. A few megabytes amortize a WAL record and leave
-/// mailbox capacity for other writes.
+/// Flush threshold for the total size of pending batches, in bytes. A few megabytes amortize a WAL record and
+/// leave mailbox capacity for other writes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// InfluxDB's error for points older than the retention policy allows.
 pub const BEYOND_POLICY: &str = "points beyond retention policy";
 
-/// Builds the per-shard batches of one body.
+/// Builds the per-shard batches of one write request.
 #[derive(Default)]
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
@@ -39,7 +40,8 @@ pub struct Router {
     current: usize,
     /// The timestamp of the point whose shard group does not exist yet.
     missing: Option<i64>,
-    /// A group could not be created, so points without one are skipped for the rest of the body.
+    /// Set after shard group creation fails. Points without a group are then skipped for the rest of the
+    /// request.
     skips_missing: bool,
     batches: Vec<PendingBatch>,
     /// The number of batches in use. The rest are retained for their allocations.
@@ -52,10 +54,10 @@ pub struct Router {
     epoch: u32,
     bytes: usize,
     points: u64,
-    /// The earliest timestamp in the body.
+    /// The earliest timestamp in the request.
     earliest: i64,
     pub drops: DroppedPoints,
-    /// A batch of this body is stored on some replica, or may be.
+    /// Whether any replica may have stored part of this request.
     pub may_be_stored: bool,
 }
 
@@ -106,7 +108,7 @@ impl RoutedBatch {
         &self.group.shards[self.position]
     }
 
-    /// Updates the shard's owners from `metadata`. Returns `false` if the shard no longer exists.
+    /// Updates the shard's owners from `meta`. Returns `false` if the shard no longer exists.
     pub fn refresh_owners(&mut self, metadata: &ClusterMeta) -> bool {
         let Some(group) = metadata.live_group(self.group.id) else { return false };
         let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
@@ -135,7 +137,7 @@ impl RoutedBatch {
 pub struct RoutedLines(Vec<u32>);
 
 impl Router {
-    /// Starts a new body. `now`, in nanoseconds, determines the retention cutoff.
+    /// Starts a new write request. `now`, in nanoseconds, determines the retention cutoff.
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
         self.retention_cutoff = policy.retention_cutoff(now);
         self.policy = Some(policy);
@@ -168,7 +170,7 @@ impl Router {
         self.bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
     }
 
-    /// Returns the number of points routed since the start of the body.
+    /// Returns the number of points routed since the start of the request.
     pub fn points(&self) -> u64 {
         self.points
     }

@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn body_waits_while_an_earlier_one_has_input() {
         let queue = StreamQueue::default();
-        let [first, second, third] = [(); 3].map(|()| queue.enter().expect("a free slot"));
+        let [first, second, third] =
+            [(); 3].map(|()| queue.enter().expect("failed to start a streaming write"));
         assert!(may_read(&second), "the first body has no input yet");
         assert!(may_read(&first));
         assert!(!may_read(&second) && !may_read(&third));
@@ -137,7 +138,8 @@ mod tests {
     #[test]
     fn waiter_wakes_when_earlier_body_idles_or_finishes() {
         let queue = StreamQueue::default();
-        let [first, second, third] = [(); 3].map(|()| queue.enter().expect("a free slot"));
+        let [first, second, third] =
+            [(); 3].map(|()| queue.enter().expect("failed to start a streaming write"));
         assert!(may_read(&first));
         let reading = async {
             second.await_in_turn(ready(())).await;
@@ -154,7 +156,7 @@ mod tests {
     #[test]
     fn long_body_loses_priority_after_the_byte_limit() {
         let queue = StreamQueue::default();
-        let [long, other] = [(); 2].map(|()| queue.enter().expect("a free slot"));
+        let [long, other] = [(); 2].map(|()| queue.enter().expect("failed to start a streaming write"));
         assert!(may_read(&long));
         long.record_bytes(PRIORITY_BYTES_MAX - 1);
         let mut waiting = pin!(other.await_in_turn(ready(())));

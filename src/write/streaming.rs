@@ -1,9 +1,9 @@
 //! Parses a request body while it is still arriving. Each chunk is parsed while it is in the CPU cache, and
 //! is not copied into one buffer first.
 //!
-//! No points are written until the body is complete, but shard groups are created as complete lines need
-//! them. Streaming stops when the batches are full or when a line is still incomplete after a second chunk's
-//! first newline. The remaining input is then buffered until the end.
+//! No points are written until the body is complete, but shard groups are created as soon as a parsed line
+//! needs them. Streaming stops when the batches are full, or when a line that spans chunks does not end at
+//! the next newline (a multi-line string). The remaining input is then buffered until the body is complete.
 
 use tidemark_line_protocol::{Parser, Step};
 use tidemark_runtime::retention_clock::retention_time;
@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn write_split(writer: &Writer<FakeBackend>, body: &[u8], cuts: &[usize]) -> Result<Written, WriteError> {
-        let mut stream = writer.begin_streaming(request("")).expect("a free slot");
+        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
         let mut at = 0;
         for &cut in cuts {
             push(&mut stream, &body[at..cut]);
@@ -203,10 +203,14 @@ mod tests {
             (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, TIME + at)).collect();
         for round in 1..3 {
             let before = rows(&writer).len();
-            let mut stream = writer.begin_streaming(request("")).expect("a free slot");
+            let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
             let mut chunks = body.as_bytes().chunks(200_000);
-            push(&mut stream, chunks.next().expect("a chunk"));
-            assert_eq!(writer.backend().groups_created(), 1, "needed by the first line of round {round}");
+            push(&mut stream, chunks.next().expect("the body is empty"));
+            assert_eq!(
+                writer.backend().groups_created(),
+                1,
+                "round {round}: the first line must create the shard group"
+            );
             assert!(
                 stream.rest.len() < 100,
                 "the chunk was not fully parsed: {} bytes are left",
@@ -215,7 +219,11 @@ mod tests {
             // The batches fill up, which stops streaming.
             chunks.for_each(|chunk| push(&mut stream, chunk));
             assert!(stream.rest.len() > 200_000);
-            assert_eq!(rows(&writer).len(), before, "sent in round {round}");
+            assert_eq!(
+                rows(&writer).len(),
+                before,
+                "round {round}: points were sent before the body was complete"
+            );
             assert_eq!(block_on(stream.finish()), Ok(Written { points: 600_000 }));
             assert_eq!(rows(&writer).len(), before + 600_000);
             assert_eq!(writer.backend().groups_created(), 1);
@@ -226,10 +234,14 @@ mod tests {
     fn dropped_write_stores_nothing_and_frees_its_slot() {
         let writer = Writer::new(fake(0));
         for _ in 0..2 * STREAMS_MAX {
-            push(&mut writer.begin_streaming(request("")).expect("a free slot"), b"m v=1\nm v=2\nm v=");
+            push(
+                &mut writer.begin_streaming(request("")).expect("failed to start a streaming write"),
+                b"m v=1\nm v=2\nm v=",
+            );
         }
-        let mut all: Vec<_> =
-            (0..STREAMS_MAX).map(|_| writer.begin_streaming(request("")).expect("a free slot")).collect();
+        let mut all: Vec<_> = (0..STREAMS_MAX)
+            .map(|_| writer.begin_streaming(request("")).expect("failed to start a streaming write"))
+            .collect();
         assert!(writer.begin_streaming(request("")).is_none(), "the limit on streaming writes must apply");
         all.pop();
         assert!(writer.begin_streaming(request("")).is_some());
@@ -239,13 +251,13 @@ mod tests {
     #[test]
     fn database_dropped_during_write_is_not_found() {
         let writer = Writer::new(fake(0));
-        block_on(writer.write_lines(&request(""), b"m v=1")).expect("written");
-        let mut stream = writer.begin_streaming(request("")).expect("a free slot");
+        block_on(writer.write_lines(&request(""), b"m v=1")).expect("failed to write");
+        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
         push(&mut stream, b"m v=2\n");
         writer.backend().drop_all();
         // One line for an existing shard group, and one for a group that can no longer be created.
         push(&mut stream, format!("m v=3\nm v=4 {TIME}\n").as_bytes());
-        let error = block_on(stream.finish()).expect_err("the database was dropped");
+        let error = block_on(stream.finish()).expect_err("a write to a dropped database must fail");
         assert_eq!((error.status(), error.to_string().as_str()), (404, "database not found: \"db\""));
         assert!(writer.begin_streaming(request("")).is_none(), "an unknown database must not be streamed");
         assert_eq!(rows(&writer).len(), 1);

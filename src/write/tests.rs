@@ -75,7 +75,11 @@ impl Backend for FakeBackend {
         self.groups_created.set(group_id);
         let mut data = (**self.data.borrow()).clone();
         let mut database = (*data.databases[0]).clone();
-        let at = database.retention_policies.iter().position(|known| known.name == policy).expect("a policy");
+        let at = database
+            .retention_policies
+            .iter()
+            .position(|known| known.name == policy)
+            .expect("retention policy not found");
         let mut changed = (*database.retention_policies[at]).clone();
         let start = timestamp - timestamp.rem_euclid(HOUR);
         let shard = |slice| ShardInfo { id: ShardId(group_id * 10 + slice), epoch: 0, owners: Vec::new() };
@@ -112,7 +116,8 @@ impl Backend for FakeBackend {
             let write = &routed.write;
             assert_eq!((write.shard, write.group), (routed.shard().id, routed.group.id));
             // Each batch must be valid and belong to this shard.
-            let batch = Batch::from_bytes(write.batch.as_bytes().to_vec()).expect("a valid batch");
+            let batch =
+                Batch::from_bytes(write.batch.as_bytes().to_vec()).expect("failed to decode the batch");
             let mut outcome = WriteOutcome::default();
             for (at, row) in batch.rows().enumerate() {
                 let shape = batch.shape(row.shape);
@@ -222,9 +227,12 @@ fn each_point_reaches_its_shard_exactly_once() {
     let data = writer.backend().metadata();
     for (shard, batches) in &*writer.backend().received.borrow() {
         assert_eq!(batches.len(), 1, "one batch per shard");
-        let policy = data.retention_policy("db", "").expect("policy");
-        let group =
-            policy.shard_groups.iter().find(|g| g.shards.iter().any(|s| s.id.0 == *shard)).expect("group");
+        let policy = data.retention_policy("db", "").expect("retention policy not found");
+        let group = policy
+            .shard_groups
+            .iter()
+            .find(|g| g.shards.iter().any(|s| s.id.0 == *shard))
+            .expect("no shard group contains the shard");
         let series = batches[0].series().decode_all();
         let keys: Vec<_> = (0..batches[0].series_count() as u32).map(|s| series.get(s).1.to_vec()).collect();
         let mut distinct = keys.clone();
@@ -262,7 +270,7 @@ fn failed_round_does_not_stop_later_rounds() {
 #[test]
 fn failed_group_creation_affects_only_its_points() {
     let writer = Writer::new(fake(0));
-    write(&writer, "m v=1").expect("creates the current group");
+    write(&writer, "m v=1").expect("failed to create the current shard group");
     writer.backend().has_no_leader.set(true);
     let body = format!("a v=1\nb v=1 {}\nc v=1", NOW + HOUR);
     assert_eq!(write(&writer, &body), Err(WriteError::Unavailable("no leader".to_owned())));
@@ -338,7 +346,7 @@ fn unknown_database_or_policy_is_rejected() {
     let writer = Writer::new(fake(0));
     let error = |database, policy| {
         let request = WriteRequest { database, ..request(policy) };
-        block_on(writer.write_lines(&request, b"m v=1")).expect_err("refused").to_string()
+        block_on(writer.write_lines(&request, b"m v=1")).expect_err("the write must be rejected").to_string()
     };
     assert_eq!(error("nope", ""), "database not found: \"nope\"");
     assert_eq!(error("db", "zz"), "retention policy not found: zz");
@@ -348,7 +356,7 @@ fn unknown_database_or_policy_is_rejected() {
 fn full_write_pool_returns_a_retryable_error() {
     let writer = Writer::new(fake(0));
     *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
-    let error = write(&writer, "m v=1").expect_err("full");
+    let error = write(&writer, "m v=1").expect_err("the write must fail while the pool is full");
     assert_eq!((error.status(), error.retry_after()), (503, Some(1)));
     *writer.backend().fail.borrow_mut() = None;
     assert_eq!(write(&writer, "m v=1"), Ok(Written { points: 1 }), "the retry must succeed");
@@ -381,10 +389,10 @@ fn subscribers_get_points_that_a_failed_write_stored() {
     for error in [WriteError::too_few_replicas(), WriteError::Timeout] {
         *writer.backend().fail_after_storing.borrow_mut() = Some(error.clone());
         assert_eq!(write(&writer, "m v=1 5"), Err(error));
-        assert_eq!(copies.try_recv().expect("a copy").bytes, "m v=1 5\n");
+        assert_eq!(copies.try_recv().expect("the subscriber received nothing").bytes, "m v=1 5\n");
     }
     *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
-    write(&writer, "m v=1 5").expect_err("full");
+    write(&writer, "m v=1 5").expect_err("the write must fail while the pool is full");
     assert!(copies.is_empty(), "nothing was stored");
 }
 
@@ -406,11 +414,12 @@ fn structured_points_are_routed_and_tapped_like_lines() {
         let series = points.series(b"m", [(&b"t"[..], &b"a b"[..])]);
         points.add(series, time, [(&b"v"[..], tidemark_engine::model::Value::Integer(value))]);
     }
-    let error = block_on(writer.write_points(&request(""), &points)).expect_err("one is too old");
+    let error =
+        block_on(writer.write_points(&request(""), &points)).expect_err("the expired point must be rejected");
     assert_eq!(error.to_string(), "partial write: points beyond retention policy dropped=1");
     let key = r"m,t=a\ b".to_owned();
     assert_eq!(rows(&writer), [(key.clone(), NOW - 2 * HOUR), (key.clone(), NOW), (key.clone(), NOW)]);
-    let copied = copies.try_recv().expect("a copy").bytes;
+    let copied = copies.try_recv().expect("the subscriber received nothing").bytes;
     let lines: String = [(1, NOW), (2, NOW - 2 * HOUR), (3, 1), (4, NOW)]
         .map(|(value, time)| format!("{key} v={value}i {time}\n"))
         .concat();

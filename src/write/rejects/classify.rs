@@ -216,8 +216,8 @@ impl KnownTypes<'_> {
         }
         fields.into_iter().find_map(|field| {
             let existing = self.known.get(&key(&field))?.field_type;
-            let FieldDefinition { measurement, field, field_type: fields } = field;
-            (existing != fields).then_some(FieldTypeConflict { measurement, field, given: fields, existing })
+            let FieldDefinition { measurement, field, field_type: input } = field;
+            (existing != input).then_some(FieldTypeConflict { measurement, field, given: input, existing })
         })
     }
 

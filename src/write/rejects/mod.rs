@@ -73,7 +73,7 @@ struct QueuedWrite {
     payload: Payload,
     senders: Senders,
     database: String,
-    /// The id that the name had at the time of the write; `None` if there was no such database.
+    /// The database's id at the time of the write, or `None` if it did not exist.
     database_id: Option<DatabaseId>,
     retention_policy: String,
     precision: Precision,

@@ -23,7 +23,7 @@ struct BatchAcks {
     required: usize,
     acked: usize,
     outstanding: usize,
-    /// Owners that may accept the batch, now or on a retry.
+    /// The number of owners that have not rejected the batch as too large.
     eligible: usize,
     /// The first error from an eligible owner, or the size error that left too few owners eligible.
     rejection: Option<WriteError>,
@@ -107,7 +107,7 @@ impl AckTracker {
         self.changed.raise();
     }
 
-    /// Fails the batches whose shards are no longer in `metadata`.
+    /// Fails the batches whose shards are no longer in `meta`.
     pub fn fail_dropped_shards(&self, metadata: &ClusterMeta) {
         let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(metadata));
         gone.for_each(|(at, _)| self.mark_dropped(at));
@@ -133,11 +133,11 @@ impl AckTracker {
     /// flight get its error instead of a timeout.
     pub fn errors(&self) -> Vec<Option<WriteError>> {
         let progress = self.progress.borrow();
-        let failed = progress.iter().find(|progress| progress.has_failed()).map(BatchAcks::error);
+        let first_error = progress.iter().find(|progress| progress.has_failed()).map(BatchAcks::error);
         let error = |progress: &BatchAcks| match progress {
             met if met.is_met() => None,
             failed if failed.has_failed() => Some(failed.error()),
-            _ => Some(failed.clone().unwrap_or(WriteError::Timeout)),
+            _ => Some(first_error.clone().unwrap_or(WriteError::Timeout)),
         };
         progress.iter().map(error).collect()
     }

@@ -1,8 +1,8 @@
 //! Replicates batches to all owners of their shards, and decides when to acknowledge the client.
 //!
 //! 1. In a single-node cluster, batches go directly to the local cores.
-//! 2. Rows with conflicting field types are dropped ([`types`](super::field_types)), and retries that cannot
-//!    succeed are rejected ([`retry_filter`]).
+//! 2. Rows with conflicting field types are dropped ([`field_types`]), and retries that cannot succeed are
+//!    rejected ([`retry_filter`]).
 //! 3. The batches get a version and are tracked as in flight to each owner (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
@@ -10,9 +10,9 @@
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later.
 //!
-//! A request that is too large for an owner is [split](crate::cluster::replication::split). A row that can never fit
-//! counts as a failure at every consistency level, because its hint does not guarantee that the owner will
-//! accept it.
+//! A request that is too large for an owner is [split](crate::cluster::replication::split). A single row that
+//! exceeds the owner's limit counts as a failure at every consistency level, because a hint does not
+//! guarantee that the owner will accept it.
 //!
 //! Joining and leaving owners receive every write but do not count toward the consistency level. A batch
 //! whose shard was dropped is not acknowledged, because this node's metadata may have been stale and the
@@ -473,8 +473,8 @@ async fn try_write_remote(
     rejected
 }
 
-/// Sends another node batches with the epochs of their shards, in parts if necessary. No part is sent after
-/// the write timeout.
+/// Sends batches and their shard epochs to another node, split into several requests if necessary. No request
+/// is sent after the write timeout.
 async fn send(
     peers: &PeerContext,
     acks: &AckTracker,

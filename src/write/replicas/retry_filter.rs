@@ -20,7 +20,8 @@ const HASHES_MAX: usize = 1 << 16;
 pub struct RetryFilter(RefCell<HashSet<u64>>);
 
 impl RetryFilter {
-    /// Rejects a batch that was seen before and still cannot meet `level`. May clear the batch's version.
+    /// Rejects a batch that was seen before and still cannot meet `consistency`. May clear the batch's
+    /// version.
     pub fn check(
         &self,
         routed: &mut RoutedBatch,

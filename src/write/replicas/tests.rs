@@ -113,12 +113,12 @@ impl Nodes for Node {
             let condition = cluster.condition(node.0);
             if condition == Condition::Frozen {
                 cluster.runtime.sleep(time).await;
-                return Err(RpcError::Unknown(format!("node {node} did not answer in time")));
+                return Err(RpcError::Unknown(format!("node {node} did not respond in time")));
             }
             let mut response = Vec::new();
             if call == RpcMethod::RegisterFields {
                 let (group, request): (ShardGroupId, Vec<FieldDefinition>) =
-                    binary::decode_exact(&body).expect("a valid request");
+                    binary::decode_exact(&body).expect("failed to decode the request");
                 let mut types = cluster.registered.borrow_mut();
                 let (decided, new) = types.resolve(group, &request);
                 types.insert(group, &new);
@@ -129,7 +129,7 @@ impl Nodes for Node {
             if condition == Condition::TooSmall {
                 return Err(RpcError::TooLarge);
             }
-            for request in decode_batches(&body).expect("batches") {
+            for request in decode_batches(&body).expect("failed to decode the batches") {
                 match condition {
                     Condition::Full => {
                         ReplicaWriteResult::Rejected("write pool is full".to_owned()).put(&mut response)
@@ -375,13 +375,13 @@ fn levels_count_acks_and_missed_writes_are_hinted() {
                 metadata_with(&owners.iter().map(|node| (*node, OwnerState::Serving)).collect::<Vec<_>>(), 1);
             let report = write_to(data, &conditions, level, "m v=1 1");
             let message = report.result.as_ref().map_or_else(String::as_str, |_| "");
-            assert_eq!(message, expected, "{level:?} of {owners:?} without {gone:?}");
+            assert_eq!(message, expected, "{level:?} with owners {owners:?} and unreachable nodes {gone:?}");
             assert_eq!(report.status, if expected.is_empty() { 204 } else { 503 });
-            assert!(report.elapsed < Duration::from_millis(10), "{:?}", report.elapsed);
-            let left: Vec<u64> = owners.iter().copied().filter(|node| !gone.contains(node)).collect();
+            assert!(report.elapsed < Duration::from_millis(10), "the write took {:?}", report.elapsed);
+            let reachable: Vec<u64> = owners.iter().copied().filter(|node| !gone.contains(node)).collect();
             assert_eq!(
                 report.cluster.holders(),
-                left,
+                reachable,
                 "reachable owners must store the write even if it fails"
             );
             let mut hinted = report.cluster.hinted.borrow().clone();
@@ -417,7 +417,7 @@ fn hung_owner_delays_only_levels_that_need_it() {
     );
     assert_eq!(report.result, Ok(Written { points: 1 }));
     assert!(report.elapsed <= Duration::from_millis(60), "took {:?}", report.elapsed);
-    assert_eq!(*report.cluster.hinted.borrow(), [3], "once");
+    assert_eq!(*report.cluster.hinted.borrow(), [3], "the write must be hinted exactly once");
 }
 
 #[test]
@@ -496,7 +496,7 @@ fn type_authority_fails_over_after_a_delay() {
     for condition in [Condition::Unreachable, Condition::Stopped] {
         let report = write_to(serving(&[1, 3]), &[(2, condition)], Consistency::One, "m v=1 1");
         assert_eq!(report.result, Ok(Written { points: 1 }));
-        assert!(report.elapsed < Duration::from_millis(10), "{:?}", report.elapsed);
+        assert!(report.elapsed < Duration::from_millis(10), "the write took {:?}", report.elapsed);
         let registrar =
             report.cluster.data.borrow().live_group(ShardGroupId(1)).map(|group| group.type_authority);
         assert_eq!((registrar, report.cluster.holders()), (Some(NodeId(3)), vec![1, 3]));
