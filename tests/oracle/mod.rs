@@ -1,7 +1,7 @@
 //! The oracle of the kill, power failure and simulation tests. It tracks which data may be stored after an
 //! interrupted workload.
 //!
-//! Each batch has a list of candidate contents. An operation adds its outcome to the list before it is sent,
+//! Each batch has a list of candidate states. An operation adds its outcome to the list before it is sent,
 //! and once it is acknowledged that outcome is the only candidate. Every stored point must match a candidate.
 //! Acknowledged writes and deletes must therefore be visible, unacknowledged ones may be, and no other data
 //! may exist.
@@ -131,7 +131,7 @@ impl Oracle {
         Self { workload: self.workload, batches: self.backup.clone().unwrap_or_default(), backup: None }
     }
 
-    /// Returns the number of batches with exactly one candidate.
+    /// Returns the number of batches whose latest change was acknowledged.
     pub fn certain_batches(&self) -> usize {
         self.batches.values().filter(|candidates| candidates.len() == 1).count()
     }

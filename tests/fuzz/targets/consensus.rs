@@ -14,7 +14,7 @@ async fn open(simulation: &Simulation) -> MetaStore {
     let link = Rc::new(NoTransport);
     let opened =
         MetaStore::open(SimDisk::new(1), "journal", StartMode::Bootstrap, link, &simulation.runtime()).await;
-    opened.expect("an empty disk").0
+    opened.expect("failed to open the meta store").0
 }
 
 pub fn raft(bytes: &[u8]) {
@@ -50,7 +50,7 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
         (message.to, message.from, message.term) = (member, 3, 2);
         (message.index, message.log_term, message.commit) = (1, 1, 1);
         message.set_entries(entries.into());
-        encode_message(&message).expect("not a local message type")
+        encode_message(&message).expect("failed to encode the Raft message")
     };
     // The only voter would panic if it became leader before persisting its log.
     let entry = Entry { term: 2, index: 2, ..Entry::default() };

@@ -52,17 +52,19 @@ pub fn wal(bytes: &[u8]) {
 pub fn wal_seeds() -> Vec<Vec<u8>> {
     block_on(async {
         let disk = SimDisk::new(1);
-        let replay = WalReplay::open(disk.clone(), 0, WalOptions::default()).await.expect("an empty WAL");
-        let (wal, _): (Wal<SimDisk>, _) = replay.finish(0).await.expect("a new WAL");
+        let replay =
+            WalReplay::open(disk.clone(), 0, WalOptions::default()).await.expect("failed to open the WAL");
+        let (wal, _): (Wal<SimDisk>, _) = replay.finish(0).await.expect("failed to finish WAL replay");
         let batch = small_batch();
         for shard in 1..4 {
             let (shard, group) = (ShardId(shard), ShardGroupId(1));
             let write = Entry::Write { shard, group, batch: batch.as_bytes() };
             let delete = Entry::Delete { shard, group, body: &predicate() };
-            wal.append(&[write, delete]).await.expect("appended");
+            wal.append(&[write, delete]).await.expect("failed to append to the WAL");
         }
         let files = disk.files();
-        let segment = files.into_iter().find(|(path, _)| path.ends_with(".seg")).expect("a segment").1;
+        let segment =
+            files.into_iter().find(|(path, _)| path.ends_with(".seg")).expect("no WAL segment was written").1;
         // Skip the trailing zeros.
         vec![segment[..16 << 10].to_vec()]
     })
@@ -102,10 +104,11 @@ pub fn tsm_seeds() -> Vec<Vec<u8>> {
 
 async fn tsm_file(temperature: Temperature) -> Vec<u8> {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data/1/1").await.expect("directory is created");
-    let mut writer = TsmWriter::create(&disk, FILE, temperature).await.expect("a file");
+    disk.create_dir_all("data/1/1").await.expect("failed to create the shard directory");
+    let mut writer =
+        TsmWriter::create(&disk, FILE, temperature).await.expect("failed to create the TSM file");
     for host in ["a", "b"] {
-        writer.begin_series(format!("cpu,host={host}").as_bytes()).expect("in order");
+        writer.begin_series(format!("cpu,host={host}").as_bytes()).expect("failed to begin the series");
         let times: Vec<i64> = (0..300).map(|row| row * 10 + row % 3).collect();
         let value = |field_type, row: i64| match field_type {
             FieldType::Float => Value::Float(row as f64 / 8.0),
@@ -123,10 +126,14 @@ async fn tsm_file(temperature: Temperature) -> Vec<u8> {
             columns.push((writer.field(format!("f{at}").as_bytes(), field_type), column));
         }
         let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
-        writer.write_rows(&times, &columns).await.expect("written");
+        writer.write_rows(&times, &columns).await.expect("failed to write");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("finished").expect("a file with rows");
-    disk.files().into_iter().find(|(path, _)| path.ends_with(".tsm")).expect("the file").1
+    writer
+        .finish((1, 1), (1, 1))
+        .await
+        .expect("failed to finish the TSM file")
+        .expect("the TSM file has no rows");
+    disk.files().into_iter().find(|(path, _)| path.ends_with(".tsm")).expect("no TSM file was written").1
 }
 
 pub fn manifest(bytes: &[u8]) {

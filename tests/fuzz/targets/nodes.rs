@@ -43,7 +43,7 @@ pub fn handshake(bytes: &[u8]) {
             if handshake.receive(received).is_err() {
                 break;
             }
-            assert!(handshake.output().len() < 200, "the handshake response is short");
+            assert!(handshake.output().len() < 200, "the handshake response is too long");
             rest = after;
         }
     }
@@ -55,7 +55,7 @@ pub fn handshake_seeds() -> Vec<Vec<u8>> {
     let mut rest = &hello[..];
     while server.bytes_needed() <= rest.len() && !rest.is_empty() {
         let (received, after) = rest.split_at(server.bytes_needed());
-        server.receive(received).expect("a valid handshake");
+        server.receive(received).expect("the server rejected the handshake");
         rest = after;
     }
     vec![hello, server.output()]

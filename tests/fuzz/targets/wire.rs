@@ -57,9 +57,15 @@ pub fn http1_seeds() -> Vec<Vec<u8>> {
         gzip.len()
     );
     vec![
-        b"GET /ping HTTP/1.1\r\nHost: a\r\n\r\nGET /query?q=x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".to_vec(),
-        b"POST /write?db=d&precision=s HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nm v=1".to_vec(),
-        b"POST /write HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nm v=1\r\n0\r\n\r\n".to_vec(),
+        b"GET /ping HTTP/1.1\r\nHost: a\r\n\r\n\
+          GET /query?q=x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+            .to_vec(),
+        b"POST /write?db=d&precision=s HTTP/1.1\r\nHost: a\r\n\
+          Expect: 100-continue\r\nContent-Length: 5\r\n\r\nm v=1"
+            .to_vec(),
+        b"POST /write HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n\
+          5\r\nm v=1\r\n0\r\n\r\n"
+            .to_vec(),
         [head.as_bytes(), gzip].concat(),
     ]
 }
@@ -72,7 +78,7 @@ pub fn batch(bytes: &[u8]) {
         let mut values = row.values;
         for (field_type, _) in batch.shape(row.shape).fields() {
             tidemark_engine::model::batch::take_value(&mut values, field_type)
-                .expect("validated when the batch was decoded");
+                .expect("BUG: a decoded batch contains an invalid value");
         }
     }
 }
