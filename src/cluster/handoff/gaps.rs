@@ -14,7 +14,7 @@
 //! Each core has a single-record journal in `hints/gaps/<number>/`. After a restart with fewer cores, another
 //! core takes it over. A gap costs a few dozen bytes per shard and node, however many hints were dropped.
 //!
-//! [`fetch_newer`]: crate::cluster::shard_copy::fetch_newer
+//! [`fetch_newer`]: crate::cluster::repair::shard_copy::fetch_newer
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -23,14 +23,15 @@ use std::time::Duration;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
-use tidemark_engine::{Error, Result, binary_struct};
+use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, ShardInfo};
 
-use super::super::{NodeState, RpcMethod};
 use super::HintQueues;
 use super::queue::DIR;
+use crate::cluster::replication::gap::{EXHAUSTED, Gap, LocalGap, OPEN_ENDED};
+use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::GapClocks;
 
 /// Interval between repair rounds while any gap exists.
@@ -45,57 +46,6 @@ const RETRY_DELAY_NS: u64 = 1_000_000_000;
 
 /// A growing gap extends this far into the future, so that one record covers all writes in that period.
 const GAP_LEAD_NS: u64 = 1_000_000_000;
-
-/// The progress value of a source from which everything has been fetched.
-const EXHAUSTED: u64 = u64::MAX;
-
-/// The end of a new owner's gap while some node does not know about that owner and may still omit it from
-/// writes.
-pub const OPEN_ENDED: u64 = u64::MAX;
-
-/// A range of writes to a shard that a node is missing and for which no hints exist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gap {
-    pub shard: ShardId,
-    pub group: ShardGroupId,
-    /// The inclusive range of HLC timestamps. `until` may be [`OPEN_ENDED`].
-    pub since: u64,
-    pub until: u64,
-}
-
-binary_struct!(Gap { shard, group, since, until });
-
-impl Gap {
-    /// Returns the smallest gap that covers both.
-    pub fn merge(self, other: Self) -> Self {
-        Self { since: self.since.min(other.since), until: self.until.max(other.until), ..self }
-    }
-}
-
-/// A gap in one of this node's replicas, with its repair progress.
-#[derive(Debug, Clone, PartialEq)]
-struct LocalGap {
-    gap: Gap,
-    /// The owners fetched from so far, each with the timestamp at which the next fetch starts, or
-    /// [`EXHAUSTED`].
-    progress: Vec<(NodeId, u64)>,
-}
-
-binary_struct!(LocalGap { gap, progress });
-
-impl LocalGap {
-    fn progress_of(&self, node: NodeId) -> Option<u64> {
-        self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, clock)| *clock)
-    }
-
-    fn versions_from(&self) -> u64 {
-        self.progress
-            .iter()
-            .map(|(_, clock)| *clock)
-            .filter(|clock| *clock < EXHAUSTED)
-            .fold(self.gap.since, u64::min)
-    }
-}
 
 #[derive(Debug, Default)]
 struct GapSet {

@@ -14,8 +14,10 @@
 //! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted. The missing writes are
 //!    recorded as [`gaps`], which the target fetches from other replicas. Gaps also cover corrupt queues and
 //!    hints that could not be written.
-//! 6. An RPC that is too large for the target is [split](super::replication::split). A row that can never fit is dropped
-//!    as in step 5.
+//! 6. An RPC that is too large for the target is [split](super::replication::split). A row that can never fit
+//!    is dropped as in step 5.
+//!
+//! This module must not know how writes are coordinated. The write path uses it through [`Hints`].
 
 pub mod gaps;
 mod queue;
@@ -40,9 +42,10 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::Nodes;
 use super::repair::shard_copy::fetch_newer;
-use super::replication::remote_write::{GapRecorder, ReplicaService};
+use super::replication::gap::{Gap, GapRecorder};
+use super::replication::remote_write::ReplicaService;
 use crate::cores::{Cores, GapClocks, TaggedStats};
-use gaps::{Gap, GapStore};
+use gaps::GapStore;
 use queue::Queue;
 
 /// Writers wait while this many bytes are being appended to queues.

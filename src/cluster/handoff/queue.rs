@@ -12,8 +12,8 @@ use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};
 
-use super::gaps::Gap;
-use crate::cluster::replication::watermark::REPLICATION_WINDOW_NS;
+use crate::cluster::replication::gap::Gap;
+use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 
 /// The parent directory of all queues.
 pub const DIR: &str = "hints";

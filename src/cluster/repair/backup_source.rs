@@ -22,7 +22,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::BackupPoint;
 
 use super::shard_copy::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
-use crate::cluster::replication::watermark::ReplicationStatus;
+use crate::cluster::replication::status::ReplicationStatus;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, FileRequest};
 

@@ -1,4 +1,7 @@
 //! Transfers shard files between nodes, for rebalancing, anti-entropy and backups.
+//!
+//! This module must not know about hint queues. It reports missing writes through a
+//! [`GapRecorder`](super::replication::gap::GapRecorder).
 
 pub mod anti_entropy;
 pub mod backup_source;

@@ -41,8 +41,7 @@ use tidemark_meta::apply::rebalance;
 use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OwnerState};
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::cluster::handoff::gaps::{Gap, OPEN_ENDED};
-use crate::cluster::replication::remote_write::GapRecorder;
+use crate::cluster::replication::gap::{Gap, GapRecorder, OPEN_ENDED};
 use crate::cluster::{NodeState, Nodes, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores, FileRequest};
 

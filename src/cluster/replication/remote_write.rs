@@ -30,12 +30,11 @@ use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
-use tidemark_runtime::LocalFuture;
 
+use super::gap::GapRecorder;
 use super::split::Response;
-use super::{field_types, watermark};
+use super::{field_types, status};
 use crate::cluster::handoff::HintQueues;
-use crate::cluster::handoff::gaps::Gap;
 use crate::cluster::repair::{backup_source, shard_copy};
 use crate::cluster::{Nodes, RpcError, RpcMethod};
 use crate::cores::Cores;
@@ -182,9 +181,6 @@ pub struct ReplicaService {
     record_gaps: Option<GapRecorder>,
 }
 
-/// A callback that durably records writes that a node is missing.
-pub type GapRecorder = Rc<dyn Fn(NodeId, Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
-
 /// A cache of this node's shards, valid for one metadata index.
 #[derive(Default)]
 struct LocalShards {
@@ -211,7 +207,7 @@ impl ReplicaService {
             RpcMethod::KnownFields => field_types::serve_known_fields(&self.cores, body).await,
             RpcMethod::ShardFiles => shard_copy::serve(&self.cores, body).await,
             RpcMethod::ImportFiles => backup_source::serve(&self.cores, body).await,
-            RpcMethod::ReplicationStatus => Some(binary::encode(&watermark::local_status(&self.cores).await)),
+            RpcMethod::ReplicationStatus => Some(binary::encode(&status::local_status(&self.cores).await)),
             RpcMethod::ReportGaps => {
                 let (node, gaps) = binary::decode_exact(body).ok()?;
                 let recorded = self.record_gaps.as_ref()?(node, gaps).await;

@@ -15,7 +15,9 @@ use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{BoxStream, Connector};
 use tidemark_runtime::{Priority, Runtime};
 
-use crate::cluster::{RpcAuth, RpcError, RpcMethod};
+use super::auth::RpcAuth;
+use super::error::RpcError;
+use super::method::RpcMethod;
 
 /// Time limit for connection setup, including TCP, TLS and the handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

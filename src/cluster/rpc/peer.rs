@@ -16,8 +16,9 @@ use tidemark_net::mux::handshake::Lane;
 use tidemark_net::rpc::client::Client;
 use tidemark_runtime::Priority;
 
+use super::client::NodeState;
 use super::handshake::Handshaker;
-use crate::cluster::{NodeState, RpcMethod};
+use super::method::RpcMethod;
 
 /// A bulk connection is closed after being idle for this long.
 const IDLE_TIMEOUT_MS: u64 = 60_000;

@@ -12,9 +12,11 @@ use tidemark_meta::ClusterMeta;
 use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
+use super::client::{NodeState, Nodes, ResponseStream};
+use super::error::RpcError;
 use super::handshake::{Handshaker, timeout_message};
+use super::method::RpcMethod;
 use super::peer::{Addresses, Peer};
-use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
 
 /// One core's connections to all peers. Cheap to clone.
 #[derive(Clone)]

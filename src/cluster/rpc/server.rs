@@ -16,8 +16,10 @@ use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
 use tidemark_runtime::Priority;
 
+use super::error::RpcError;
 use super::handshake::{Handshaker, REQUEST_WINDOW};
-use crate::cluster::{Responder, RpcError, RpcMethod, Service};
+use super::method::RpcMethod;
+use super::service::{Responder, Service};
 
 /// Limit on connections that have not completed the handshake. Further ones are closed.
 const HANDSHAKES_MAX: usize = 64;

@@ -31,7 +31,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
 use super::emptied;
-use crate::cluster::replication::watermark;
+use crate::cluster::replication::status::local_status;
 use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
 use crate::read::FanOut;
@@ -248,9 +248,7 @@ impl Deletes {
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
         let clock = delete.version.0;
         clock > self.cores.started()
-            && watermark::local_status(&self.cores)
-                .await
-                .is_some_and(|status| status.replicated_until > clock)
+            && local_status(&self.cores).await.is_some_and(|status| status.replicated_until > clock)
             && self.cores.view().current().pending_deletes.contains(delete)
     }
 

@@ -39,8 +39,8 @@ use tidemark_net::pool::Pool;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
-use crate::cluster::handoff::gaps::Gap;
 use crate::cluster::handoff::{Hints, PROCESSOR};
+use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};

@@ -20,16 +20,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::Result;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::decode_exact;
 use tidemark_engine::task::join::join_all;
-use tidemark_engine::{Result, binary_struct};
 use tidemark_meta::{ClusterMeta, Leader, MetaStore};
 
-use super::remote_write::GapRecorder;
-use crate::cluster::handoff::gaps::Gap;
+use super::gap::{Gap, GapRecorder};
+use super::status::{REPLICATION_WINDOW_NS, ReplicationStatus, local_status_and_woken_nodes};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{ClusterProgress, CoreRequest, Cores, GapClocks, PendingReplication};
+use crate::cores::{ClusterProgress, CoreRequest, Cores};
 
 /// A status that takes longer than this is too stale to be useful.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,104 +48,6 @@ const ABSENT_NS: u64 = 3_000_000_000;
 
 /// The computed progress expires this long after polling began, because this process may have been paused.
 const PROGRESS_TTL_NS: u64 = 4_000_000_000;
-
-/// A write of this age has been replicated to, or hinted for, every owner. Longer than the write timeout.
-pub(crate) const REPLICATION_WINDOW_NS: u64 = 15_000_000_000;
-
-/// A node's replication progress, returned by the status RPC. All timestamps are HLC timestamps.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ReplicationStatus {
-    /// The timestamp at which the node started. It changes with every restart.
-    pub incarnation: u64,
-    /// The node's metadata index. An unfinished delete that is no longer in `pending` is recorded in the
-    /// metadata at this index.
-    pub index: u64,
-    pub clock: u64,
-    /// The persisted HLC upper bound. No watermark may pass it, because the node may assign versions from
-    /// here after a restart.
-    pub ceiling: u64,
-    /// All writes below this timestamp that the node coordinated are replicated or hinted.
-    pub replicated_until: u64,
-    /// All writes below this timestamp that the node received from other coordinators are replicated or
-    /// hinted.
-    pub others_replicated_until: u64,
-    /// For each peer, the timestamp of the oldest write or delete that this node has yet to deliver to it.
-    pub pending: Vec<(NodeId, u64)>,
-    /// Nodes that this node knows to be lagging. Relayed because a lagging node may be unable to reach the
-    /// peer that holds its hints.
-    pub lagging: Vec<NodeId>,
-    /// Missing writes that nodes must fetch from other replicas.
-    pub gaps: GapClocks,
-    /// The node has received every write below this timestamp that peers push to it, directly or as hints.
-    pub received_until: u64,
-    pub is_busy: bool,
-}
-
-binary_struct!(ReplicationStatus {
-    incarnation,
-    index,
-    clock,
-    ceiling,
-    replicated_until,
-    others_replicated_until,
-    pending,
-    lagging,
-    gaps,
-    received_until,
-    is_busy
-});
-
-impl ReplicationStatus {
-    /// Returns the timestamp of the oldest write or delete that the reporting node has yet to deliver to
-    /// `node`.
-    fn oldest_pending_for(&self, node: NodeId) -> Option<u64> {
-        clock_of(&self.pending, node)
-    }
-
-    /// Returns the oldest timestamp that `node` is known to be missing, whether pending or in a gap.
-    fn oldest_missing_on(&self, node: NodeId) -> Option<u64> {
-        self.oldest_pending_for(node).into_iter().chain(clock_of(&self.gaps.since, node)).min()
-    }
-}
-
-fn clock_of(clocks: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
-    clocks.iter().find(|(id, _)| *id == node).map(|(_, clock)| *clock)
-}
-
-/// Returns this node's response to [`RpcMethod::ReplicationStatus`], or `None` if it is not available yet.
-pub async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
-    local_status_and_woken_nodes(cores).await.map(|(status, _)| status)
-}
-
-/// Returns this node's status and the dormant nodes from which new writes have arrived. Such a node may have
-/// restarted and stopped again between two polls.
-async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(ReplicationStatus, Vec<NodeId>)> {
-    let mut total: Option<PendingReplication> = None;
-    for pending in join_all((0..cores.count()).map(|core| cores.pending_replication(core)).collect()).await {
-        let pending = pending.ok()??;
-        total = Some(match total {
-            Some(so_far) => so_far.merge(pending),
-            None => pending,
-        });
-    }
-    let PendingReplication { clock, settled, oldest_pending: owed, received: taken, gaps, is_busy } = total?;
-    let progress = cores.cluster_progress();
-    let woken = || progress.dormant.iter().filter(|(node, since)| taken.get(node) >= Some(since));
-    let status = ReplicationStatus {
-        incarnation: cores.started(),
-        index: cores.view().current().index,
-        clock,
-        ceiling: cores.hlc_upper_bound(),
-        replicated_until: settled,
-        others_replicated_until: woken().map(|(_, since)| *since).fold(progress.settled, u64::min),
-        pending: owed.into_iter().collect(),
-        lagging: progress.oldest_missing.iter().map(|(node, _)| *node).collect(),
-        gaps,
-        received_until: progress.arrived,
-        is_busy,
-    };
-    Some((status, woken().map(|(node, _)| *node).collect()))
-}
 
 /// Polls all nodes and publishes the progress to every core. Runs on core 0 until shutdown. `record_gaps`
 /// records writes that a node is missing.

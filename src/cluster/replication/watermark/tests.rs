@@ -3,6 +3,7 @@
 use tidemark_meta::NodeInfo;
 
 use super::*;
+use crate::cores::GapClocks;
 
 const SECOND: u64 = 1_000_000_000;
 

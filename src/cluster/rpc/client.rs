@@ -1,0 +1,82 @@
+//! The interface for sending RPCs. `Peers` implements it over sockets, and tests implement it in memory.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::ClusterMeta;
+use tidemark_runtime::LocalFuture;
+
+use super::error::RpcError;
+use super::method::RpcMethod;
+
+/// One core's RPC client for the other nodes.
+pub trait Nodes: 'static {
+    /// Returns this node's ID.
+    fn local_id(&self) -> NodeId;
+
+    fn state(&self, node: NodeId) -> NodeState;
+
+    /// Returns how long a node has been unreachable, or zero if it is reachable. The default implementation
+    /// treats every outage as indefinitely long.
+    fn unreachable_for(&self, node: NodeId) -> Duration {
+        if self.state(node) == NodeState::Unreachable { Duration::MAX } else { Duration::ZERO }
+    }
+
+    /// Returns true if the node's process is known to have stopped, because its host refuses connections. A
+    /// node that is merely unreachable may still be running.
+    fn has_stopped(&self, _: NodeId) -> bool {
+        false
+    }
+
+    /// Sends an RPC and waits up to `timeout` for the complete response. Dropping the future cancels a
+    /// read-only RPC on the peer. Other RPCs run to completion.
+    fn call(
+        &self,
+        node: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>>;
+
+    /// Sends an RPC to an address instead of a node ID. A joining node, which is `NodeId(0)` until it has
+    /// joined, uses this to contact its first peer.
+    fn call_at(
+        &self,
+        address: String,
+        method: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>>;
+
+    /// Sets this node's identity and the peers' addresses. Must be called before the first RPC and after
+    /// every metadata change. On the meta store's core, it is called before the cores start serving.
+    fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta);
+
+    /// Sends an RPC with a streamed, flow-controlled response. `timeout` applies to each chunk.
+    fn stream(
+        &self,
+        node: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<Result<Box<dyn ResponseStream>, RpcError>>;
+}
+
+/// A streamed response. Dropping it cancels the work on the peer.
+pub trait ResponseStream {
+    /// Returns the next chunk, or `None` at the end of the response.
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>>;
+}
+
+/// A peer's health, as observed by this core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeState {
+    /// The node responds, or has not been contacted yet. `reply_ns` is its smoothed response time.
+    Up { reply_ns: u64 },
+    /// A response is overdue. Callers that do not need this node proceed without it.
+    Slow,
+    /// The node has not responded for seconds, or connecting to it failed.
+    Unreachable,
+}
