@@ -8,7 +8,7 @@ use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
 
 use super::{FanOut, HINT_WAIT_MAX, META_WAIT_MAX, ShardsByCore};
-use crate::cluster::{Responder, RpcError, RpcMethod};
+use crate::cluster::{Responder, RpcError};
 use crate::cores::ClusterProgress;
 use crate::read::messages::{
     PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse, send,
@@ -18,26 +18,12 @@ use crate::read::messages::{
 type SendResult = Result<(), RpcError>;
 
 impl FanOut {
-    /// Handles a scan or schema RPC. Fails only if the caller has disconnected.
-    pub async fn serve(&self, call: RpcMethod, body: &[u8], responder: &mut dyn Responder) -> SendResult {
-        match call {
-            RpcMethod::Scan => match decode_request(body, responder) {
-                Some(rpc) => self.serve_scan(rpc, responder).await,
-                None => Ok(()),
-            },
-            RpcMethod::Schema => match decode_request(body, responder) {
-                Some(rpc) => self.serve_schema_query(rpc, responder).await,
-                None => Ok(()),
-            },
-            _ => {
-                responder.unsupported();
-                Ok(())
-            }
-        }
-    }
-
-    async fn serve_scan(&self, rpc: RemoteScanRequest, responder: &mut dyn Responder) -> SendResult {
-        let RemoteScanRequest { is_long, staleness_max, mut request } = rpc;
+    /// Handles a scan RPC. Fails only if the caller has disconnected.
+    pub async fn serve_scan(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
+        let Some(RemoteScanRequest { is_long, staleness_max, mut request }) = decode_request(body, responder)
+        else {
+            return Ok(());
+        };
         if !self.is_fresh_enough(staleness_max).await {
             return send(responder, &ReadMessage::Stale).await;
         }
@@ -85,12 +71,13 @@ impl FanOut {
         }
     }
 
-    async fn serve_schema_query(
-        &self,
-        rpc: RemoteSchemaRequest,
-        responder: &mut dyn Responder,
-    ) -> SendResult {
-        let RemoteSchemaRequest { cached_version, staleness_max, request } = rpc;
+    /// Handles a schema RPC. Fails only if the caller has disconnected.
+    pub async fn serve_schema_query(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
+        let Some(RemoteSchemaRequest { cached_version, staleness_max, request }) =
+            decode_request(body, responder)
+        else {
+            return Ok(());
+        };
         if !self.is_fresh_enough(staleness_max).await {
             return send(responder, &ReadMessage::Stale).await;
         }

@@ -22,7 +22,7 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 use super::bootstrap::join::NodeDescriptor;
 use super::bootstrap::open::{Disks, Started, start};
 use super::process::recent_logs::RecentWarnings;
-use super::rpc_listener::RpcDispatcher;
+use super::rpc_dispatch::{MetaRpcChannel, RpcDispatcher};
 use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{inputs, rpc_listener};
 use crate::cluster::replication::remote_write::ReplicaService;
@@ -105,7 +105,7 @@ pub struct CoreMain {
     /// TLS configuration for `https://` subscriptions.
     pub subscriber_tls: Option<Arc<rustls::ClientConfig>>,
     pub access: RpcAuth,
-    pub meta_rpc_channel: rpc_listener::MetaRpcChannel,
+    pub meta_rpc_channel: MetaRpcChannel,
     pub descriptor: NodeDescriptor,
     pub access_log: Option<flume::Sender<String>>,
     pub recent: RecentWarnings,
@@ -172,8 +172,9 @@ impl CoreMain {
         )
         .await;
         let hints = hints.map_err(error_text)?;
-        let writes = ReplicaService::new(core.cores.clone(), Rc::new(peers)).with_gap_store(&hints);
-        calls.enable_data_rpcs(writes, serving.executor.clone());
+        let writes =
+            ReplicaService::new(core.cores.clone(), Rc::new(peers)).with_gap_recorder(hints.gap_recorder());
+        calls.enable_data_rpcs(core.cores.clone(), writes, serving.executor.clone());
         core_services.start_subscriber(&serving, &config, self.subscriber_tls);
         if core.cores.this() == 0 {
             core_services.open_rejects(UringDisk::new(&self.data_dir), &core.cores).await;

@@ -9,6 +9,7 @@ pub mod bootstrap;
 mod core_main;
 mod inputs;
 pub mod process;
+pub mod rpc_dispatch;
 pub mod rpc_listener;
 mod tls;
 
@@ -169,7 +170,7 @@ struct Common {
     replayed: ReplayGauges,
     access_log: Option<flume::Sender<String>>,
     events: flume::Sender<Event>,
-    meta_rpc_channel: rpc_listener::MetaRpcChannel,
+    meta_rpc_channel: rpc_dispatch::MetaRpcChannel,
 }
 
 impl Node<'_> {

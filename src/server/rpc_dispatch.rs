@@ -61,12 +61,24 @@ impl RpcDispatcher {
     }
 
     /// Handles one RPC, and completes after sending the last chunk of its response.
-    pub async fn dispatch(&self, from: NodeId, method: RpcMethod, body: Vec<u8>, responder: &mut dyn Responder) {
+    pub async fn dispatch(
+        &self,
+        from: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        responder: &mut dyn Responder,
+    ) {
         // The caller treats a missing response as a failure, so there is nothing more to report.
         let _ = self.route(from, method, body, responder).await;
     }
 
-    async fn route(&self, from: NodeId, method: RpcMethod, body: Vec<u8>, responder: &mut dyn Responder) -> Result<(), NoResponse> {
+    async fn route(
+        &self,
+        from: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        responder: &mut dyn Responder,
+    ) -> Result<(), NoResponse> {
         let data = || self.data.get().ok_or(NoResponse);
         let response = match method {
             // Metadata.
@@ -74,8 +86,12 @@ impl RpcDispatcher {
             RpcMethod::Propose => self.forward_to_raft(from, RaftRpc::Propose, body).await?,
             RpcMethod::ReadIndex => self.forward_to_raft(from, RaftRpc::ReadIndex, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
-            RpcMethod::SyncClock => self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?,
-            RpcMethod::WaitApplied => self.forward(async move |meta| apply_barrier::serve(meta.cores(), &body).await).await?,
+            RpcMethod::SyncClock => {
+                self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?
+            }
+            RpcMethod::WaitApplied => {
+                self.forward(async move |meta| apply_barrier::serve(meta.cores(), &body).await).await?
+            }
 
             // Replication and repair.
             RpcMethod::Write => data()?.replica.write(&body).await,
@@ -90,7 +106,9 @@ impl RpcDispatcher {
             RpcMethod::Core => data()?.executor.serve_node_request(&body).await,
             RpcMethod::Delete => return Ok(data()?.executor.serve_delete(&body, responder).await?),
             RpcMethod::Scan => return Ok(data()?.executor.fan_out().serve_scan(&body, responder).await?),
-            RpcMethod::Schema => return Ok(data()?.executor.fan_out().serve_schema_query(&body, responder).await?),
+            RpcMethod::Schema => {
+                return Ok(data()?.executor.fan_out().serve_schema_query(&body, responder).await?);
+            }
         };
         match response {
             Some(bytes) => responder.send(bytes).await?,
@@ -99,12 +117,20 @@ impl RpcDispatcher {
         Ok(())
     }
 
-    async fn forward_to_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Result<Response, NoResponse> {
+    async fn forward_to_raft(
+        &self,
+        from: NodeId,
+        kind: RaftRpc,
+        body: Vec<u8>,
+    ) -> Result<Response, NoResponse> {
         self.forward(async move |meta| Some(meta.serve_raft(from, kind, body))).await
     }
 
     /// Runs `handler` on core 0. It runs to completion even if this future is dropped.
-    async fn forward(&self, handler: impl AsyncFnOnce(&MetaService) -> Response + Send + 'static) -> Result<Response, NoResponse> {
+    async fn forward(
+        &self,
+        handler: impl AsyncFnOnce(&MetaService) -> Response + Send + 'static,
+    ) -> Result<Response, NoResponse> {
         let handler: MetaHandler = Box::new(move |meta| Box::pin(async move { handler(&meta).await }));
         let (response, receiver) = flume::bounded(1);
         let _ = self.meta.send(ForwardedRpc { handler, response });
@@ -113,7 +139,13 @@ impl RpcDispatcher {
 }
 
 impl Service for Rc<RpcDispatcher> {
-    fn serve(&self, from: NodeId, method: RpcMethod, body: Vec<u8>, mut responder: Box<dyn Responder>) -> LocalFuture<()> {
+    fn serve(
+        &self,
+        from: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        mut responder: Box<dyn Responder>,
+    ) -> LocalFuture<()> {
         let dispatcher = Rc::clone(self);
         Box::pin(async move { dispatcher.dispatch(from, method, body, &mut *responder).await })
     }
@@ -139,7 +171,11 @@ impl ForwardedRpc {
 }
 
 /// Serves metadata RPCs on core 0, waiting for the meta store to open first.
-pub(super) async fn serve_meta_rpcs(runtime: Runtime, requests: flume::Receiver<ForwardedRpc>, service: Rc<OnceCell<Rc<MetaService>>>) {
+pub(super) async fn serve_meta_rpcs(
+    runtime: Runtime,
+    requests: flume::Receiver<ForwardedRpc>,
+    service: Rc<OnceCell<Rc<MetaService>>>,
+) {
     while let Ok(request) = requests.recv_async().await {
         let meta = loop {
             match service.get() {

@@ -2,30 +2,26 @@
 //!
 //! A standalone server does not need it, so a failure to bind is logged and does not prevent startup.
 
-use std::cell::{OnceCell, RefCell};
-use std::future::Future;
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::{Config, socket_address};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::MetaStore;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::{Listener, uring};
-use tidemark_runtime::{LocalFuture, Priority, Runtime};
+use tidemark_runtime::{Priority, Runtime};
 
 use super::bootstrap::join::BootstrapPeers;
+use super::rpc_dispatch::{ForwardedRpc, RpcDispatcher, serve_meta_rpcs};
 use super::{tls, wait_until_free};
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
-use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::repair::{anti_entropy, shard_copy};
-use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::watermark;
-use crate::cluster::{self, Handshaker, Nodes, Peers, Responder, RpcAuth, RpcError, RpcMethod, Service};
+use crate::cluster::{self, Handshaker, Nodes, Peers, RpcAuth};
 use crate::cores::Cores;
 use crate::statement::executor::Executor;
 use crate::write::WriteBackend;
@@ -34,9 +30,6 @@ use crate::write::replicas::PeerContext;
 /// How long to wait for the RPC port. This is short because the node's previous process has already released
 /// the HTTP port by now. If the RPC port stays in use, another process owns it.
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// Polling interval while waiting for the meta store to open.
-const META_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Loads the credentials for authentication between nodes.
 pub fn access(config: &Config) -> Result<RpcAuth, String> {
@@ -95,11 +88,11 @@ pub fn start<L: Listener + 'static>(
     listener: Option<L>,
     memory_bytes: u64,
     monitors_peers: bool,
-    calls: Rc<RpcDispatcher>,
+    dispatcher: Rc<RpcDispatcher>,
 ) -> (Peers, Rc<cluster::Server>) {
     let peers = Peers::start(handshaker.clone(), monitors_peers);
     let runtime = handshaker.runtime.clone();
-    let server = cluster::Server::start(handshaker, memory_bytes, Rc::new(calls));
+    let server = cluster::Server::start(handshaker, memory_bytes, Rc::new(dispatcher));
     if let Some(listener) = listener {
         runtime.spawn(Priority::Control, Rc::clone(&server).accept(listener));
     }
@@ -115,13 +108,13 @@ pub fn bootstrap_peers(
     requests: flume::Receiver<ForwardedRpc>,
     on_removed: Rc<dyn Fn(String)>,
 ) -> BootstrapPeers {
-    let calls = Rc::default();
-    runtime.spawn(Priority::Control, serve_meta_rpcs(runtime.clone(), requests, Rc::clone(&calls)));
+    let meta_service = Rc::default();
+    runtime.spawn(Priority::Control, serve_meta_rpcs(runtime.clone(), requests, Rc::clone(&meta_service)));
     let join = join.split(',').map(str::trim).filter(|address| !address.is_empty());
     BootstrapPeers {
         nodes: Rc::new(peers.clone()),
         join: join.map(str::to_owned).collect(),
-        calls,
+        meta_service,
         on_removed,
     }
 }
@@ -161,113 +154,4 @@ pub async fn attach_to_cluster<D: Disk>(
         executor.meta_changed();
     }
     Ok(hints)
-}
-
-/// Carries metadata RPCs from every core to core 0.
-pub type MetaRpcChannel = (flume::Sender<ForwardedRpc>, flume::Receiver<ForwardedRpc>);
-
-/// A metadata RPC forwarded to core 0.
-pub struct ForwardedRpc {
-    from: NodeId,
-    call: RpcMethod,
-    body: Vec<u8>,
-    response: flume::Sender<Option<Vec<u8>>>,
-}
-
-/// Routes a core's incoming RPCs. Until its store is open, data RPCs get no response, and callers retry or
-/// use another replica.
-pub struct RpcDispatcher {
-    meta: flume::Sender<ForwardedRpc>,
-    data: OnceCell<(ReplicaService, Executor)>,
-}
-
-impl RpcDispatcher {
-    pub fn new(channel: &MetaRpcChannel) -> Rc<Self> {
-        Rc::new(Self { meta: channel.0.clone(), data: OnceCell::new() })
-    }
-
-    /// Starts serving data RPCs.
-    pub fn enable_data_rpcs(&self, writes: ReplicaService, executor: Executor) {
-        let _ = self.data.set((writes, executor));
-    }
-}
-
-impl Service for Rc<RpcDispatcher> {
-    fn serve(
-        &self,
-        from: NodeId,
-        call: RpcMethod,
-        body: Vec<u8>,
-        mut response: Box<dyn Responder>,
-    ) -> LocalFuture<()> {
-        let calls = Rc::clone(self);
-        Box::pin(async move {
-            let reply = match call {
-                RpcMethod::Raft
-                | RpcMethod::Propose
-                | RpcMethod::Join
-                | RpcMethod::ReadIndex
-                | RpcMethod::SyncClock
-                | RpcMethod::WaitApplied => {
-                    let (response, reply) = flume::bounded(1);
-                    let _ = calls.meta.send(ForwardedRpc { from, call, body, response });
-                    let Ok(reply) = reply.recv_async().await else { return };
-                    reply
-                }
-                RpcMethod::Write
-                | RpcMethod::RegisterFields
-                | RpcMethod::KnownFields
-                | RpcMethod::ReplicationStatus
-                | RpcMethod::ShardFiles
-                | RpcMethod::ImportFiles
-                | RpcMethod::ReportGaps => {
-                    let Some((writes, _)) = calls.data.get() else { return };
-                    writes.serve(call, &body).await
-                }
-                RpcMethod::Delete | RpcMethod::Scan | RpcMethod::Schema | RpcMethod::Core => {
-                    let Some((_, executor)) = calls.data.get() else { return };
-                    return executor.serve(call, body, response).await;
-                }
-            };
-            match reply {
-                // The caller may have disconnected.
-                Some(bytes) => _ = response.send(bytes).await,
-                None => response.unsupported(),
-            }
-        })
-    }
-}
-
-/// Serves metadata RPCs on core 0, waiting for the meta store to open first.
-async fn serve_meta_rpcs(
-    runtime: Runtime,
-    requests: flume::Receiver<ForwardedRpc>,
-    calls: Rc<OnceCell<Rc<MetaService>>>,
-) {
-    while let Ok(ForwardedRpc { from, call, body, response: answer }) = requests.recv_async().await {
-        let handler = loop {
-            match calls.get() {
-                Some(handler) => break Rc::clone(handler),
-                None => runtime.sleep(META_POLL_INTERVAL).await,
-            }
-        };
-        runtime.spawn(Priority::Control, async move {
-            handler.serve(from, call, body, &mut SingleResponse(answer)).await;
-        });
-    }
-}
-
-/// Sends a response that consists of a single chunk.
-struct SingleResponse(flume::Sender<Option<Vec<u8>>>);
-
-impl Responder for SingleResponse {
-    fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
-        let sent =
-            self.0.try_send(Some(chunk)).map_err(|_| RpcError::Unknown("the caller is gone".to_owned()));
-        Box::pin(std::future::ready(sent))
-    }
-
-    fn unsupported(&mut self) {
-        let _ = self.0.try_send(None);
-    }
 }

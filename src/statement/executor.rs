@@ -18,14 +18,14 @@ use tidemark_query::Limits;
 use tidemark_query::control::{CancelReason, Control};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::ResultSink;
-use tidemark_runtime::{LocalFuture, Priority};
+use tidemark_runtime::Priority;
 
 use super::delete::coordinator::Deletes;
 use super::environment::NodeEnvironment;
 use super::node_status::Reports;
 use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};
-use crate::cluster::{Nodes, Responder, RpcMethod};
+use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
 use crate::read::FanOut;
@@ -239,30 +239,24 @@ impl Executor {
         }
     }
 
-    /// Handles an RPC for this node's data ([`Call::Scan`], [`Call::Schema`], [`Call::Delete`]) or running
-    /// queries ([`Call::Core`]). Dropping the future cancels the work, except for a delete.
-    pub fn serve(
+    /// Returns the read coordinator, which also serves the scans and schema queries of other nodes.
+    pub(crate) fn fan_out(&self) -> &FanOut {
+        &self.0.source
+    }
+
+    /// Applies another node's delete to the local shards. The delete continues if the future is dropped.
+    pub(crate) async fn serve_delete(
         &self,
-        call: RpcMethod,
-        body: Vec<u8>,
-        mut responder: Box<dyn Responder>,
-    ) -> LocalFuture<()> {
-        let inner = Rc::clone(&self.0);
-        Box::pin(async move {
-            let sent = match call {
-                RpcMethod::Core => match cluster_queries::serve(&inner.cores, &body).await {
-                    Some(bytes) => responder.send(bytes).await,
-                    None => {
-                        responder.unsupported();
-                        Ok(())
-                    }
-                },
-                RpcMethod::Delete => inner.deletes.serve(&body, &mut *responder).await,
-                _ => inner.source.serve(call, &body, &mut *responder).await,
-            };
-            // A failed send means that the caller is no longer waiting.
-            let _ = sent;
-        })
+        body: &[u8],
+        responder: &mut dyn Responder,
+    ) -> std::result::Result<(), RpcError> {
+        self.0.deletes.serve(body, responder).await
+    }
+
+    /// Handles another node's request about this one, such as listing its queries. Returns `None` if the
+    /// request cannot be decoded.
+    pub(crate) async fn serve_node_request(&self, body: &[u8]) -> Option<Vec<u8>> {
+        cluster_queries::serve(&self.0.cores, body).await
     }
 
     /// Executes one statement and writes its result to `sink`. Dropping the future cancels the statement on

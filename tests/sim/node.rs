@@ -18,8 +18,8 @@ use tidemark::cores::{
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
 use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, Started, start};
-use tidemark::server::rpc_listener::{self, RpcDispatcher};
-use tidemark::server::wals_replayed;
+use tidemark::server::rpc_dispatch::RpcDispatcher;
+use tidemark::server::{rpc_listener, wals_replayed};
 use tidemark::statement::executor::{Executor, RequestContext};
 use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 use tidemark_config::{Config, EffectiveConfig};
@@ -57,6 +57,7 @@ struct NodeCore {
     core: Core<SimDisk>,
     writer: Rc<Writer<WriteBackend>>,
     executor: Executor,
+    dispatcher: Rc<RpcDispatcher>,
     meta: Option<tidemark_meta::MetaStore>,
 }
 
@@ -242,12 +243,18 @@ impl Node {
                 is_data: true,
                 cores: count as u32,
             };
-            let calls = RpcDispatcher::new(&meta_channel);
+            let dispatcher = RpcDispatcher::new(&meta_channel);
             let peers = member.map(|member| {
                 let connector = Rc::new(member.network.connector(member.address.ip()));
                 let handshaker = Handshaker::new(runtime.clone(), connector, access.clone());
-                rpc_listener::start(handshaker, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls))
-                    .0
+                rpc_listener::start(
+                    handshaker,
+                    listener.clone(),
+                    REQUEST_BYTES,
+                    core == 0,
+                    Rc::clone(&dispatcher),
+                )
+                .0
             });
             let bootstrap_peers = peers.as_ref().zip(member).filter(|_| core == 0).map(|(peers, member)| {
                 let dropped = Rc::new(|reason| panic!("{reason}"));
@@ -268,7 +275,7 @@ impl Node {
                 if let Err(error) = &result {
                     failed(error);
                 }
-                let _ = started.send((core, result, services, peers, calls));
+                let _ = started.send((core, result, services, peers, dispatcher));
             });
         }
         for _ in 0..BARRIER_COUNT {
@@ -277,7 +284,7 @@ impl Node {
         let config = config(member.and_then(|member| member.hint_max_age));
         let mut cores: Vec<Option<NodeCore>> = (0..count).map(|_| None).collect();
         for _ in 0..count {
-            let (at, result, services, peers, calls) =
+            let (at, result, services, peers, dispatcher) =
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
             let Started { core, meta } = result?;
             let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
@@ -286,11 +293,13 @@ impl Node {
             let _ = services.executor.set(executor.clone());
             if let Topology::Linked(_, others) = &topology {
                 executor.join(Rc::clone(others));
+                let replica = ReplicaService::new(core.cores.clone(), Rc::clone(others));
+                dispatcher.enable_data_rpcs(core.cores.clone(), replica, executor.clone());
             }
             if let Some(peers) = peers {
                 let _ = services.peers.set((core.cores.clone(), peers.clone()));
                 services.update_peers();
-                let writes = ReplicaService::new(core.cores.clone(), Rc::new(peers.clone()));
+                let replica = ReplicaService::new(core.cores.clone(), Rc::new(peers.clone()));
                 let (owners, disk) = (writer.backend(), disk.clone());
                 let joined = rpc_listener::attach_to_cluster(
                     &core.cores,
@@ -302,9 +311,10 @@ impl Node {
                     meta.clone(),
                 );
                 let hints = joined.await.map_err(|error| error.to_string())?;
-                calls.enable_data_rpcs(writes.with_gap_store(&hints), executor.clone());
+                let replica = replica.with_gap_recorder(hints.gap_recorder());
+                dispatcher.enable_data_rpcs(core.cores.clone(), replica, executor.clone());
             }
-            cores[at] = Some(NodeCore { core, writer, executor, meta });
+            cores[at] = Some(NodeCore { core, writer, executor, dispatcher, meta });
         }
         Ok(Self { cores: cores.into_iter().flatten().collect() })
     }
@@ -313,8 +323,8 @@ impl Node {
         self.cores.len()
     }
 
-    pub fn executor(&self, core: usize) -> &Executor {
-        &self.cores[core].executor
+    pub fn dispatcher(&self, core: usize) -> &RpcDispatcher {
+        &self.cores[core].dispatcher
     }
 
     pub fn cores(&self) -> &Cores {

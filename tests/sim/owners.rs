@@ -7,7 +7,7 @@ use tidemark::cluster::replication::remote_write::{
     ReplicaService, ReplicaWriteResult, decode_fields_response, decode_write_results, encode_batch,
     encode_fields_request,
 };
-use tidemark::cluster::{Handshaker, Peers, RpcAuth, RpcMethod};
+use tidemark::cluster::{Handshaker, Peers, RpcAuth};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::batch::put_value;
@@ -48,7 +48,7 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
             encode_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
-            let response = writes.serve(RpcMethod::Write, &body).await.expect("valid write request");
+            let response = writes.write(&body).await.expect("valid write request");
             decode_write_results(&response, 1).expect("one result").remove(0)
         };
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::Stored);
@@ -67,13 +67,13 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         };
         let request =
             encode_fields_request(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
-        let response = writes.serve(RpcMethod::RegisterFields, &request).await.expect("valid request");
+        let response = writes.register_fields(&request).await.expect("valid request");
         let registered = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
         assert_eq!(decode_fields_response(&response), Ok(registered));
 
         node.query(0, &format!("DROP SHARD {}", shard.id)).await.expect("dropped");
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::ShardDropped);
-        assert!(writes.serve(RpcMethod::Write, b"no batch").await.is_none());
+        assert!(writes.write(b"no batch").await.is_none());
         node.close().await.expect("closes");
     });
 }

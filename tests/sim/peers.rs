@@ -128,7 +128,7 @@ impl Nodes for Link {
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Box<dyn ResponseStream>, RpcError>> {
-        let network = Rc::clone(&self.network);
+        let (network, from) = (Rc::clone(&self.network), self.this);
         Box::pin(async move {
             if network.down.borrow().contains(&node) {
                 return Err(RpcError::NotSent("connection refused".to_owned()));
@@ -143,7 +143,8 @@ impl Nodes for Link {
                 let canceled = async {
                     let _ = canceled.recv_async().await;
                 };
-                or(target.executor(core).serve(call, body, Box::new(ResponseSender(sender))), canceled).await;
+                or(target.dispatcher(core).dispatch(from, call, body, &mut ResponseSender(sender)), canceled)
+                    .await;
                 shared.in_flight.set(shared.in_flight.get() - 1);
             });
             Ok(Box::new(ReceivedChunks {

@@ -11,9 +11,8 @@ use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::apply_barrier::{self, ApplyBarrier};
-use super::clock_sync;
-use crate::cluster::{Nodes, Responder, RpcMethod};
+use super::apply_barrier::ApplyBarrier;
+use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
@@ -141,28 +140,20 @@ impl MetaService {
         let _ = self.cores.set(cores.clone());
     }
 
-    /// Handles a metadata RPC. Responds with "unsupported" to any other method.
-    pub async fn serve(&self, from: NodeId, method: RpcMethod, body: Vec<u8>, responder: &mut dyn Responder) {
-        let bytes = match method {
-            RpcMethod::Raft => self.meta.handle_rpc(from, RaftRpc::Messages, body),
-            RpcMethod::Propose => self.meta.handle_rpc(from, RaftRpc::Propose, body),
-            RpcMethod::ReadIndex => self.meta.handle_rpc(from, RaftRpc::ReadIndex, body),
-            RpcMethod::Join => match binary::decode_exact(&body) {
-                Ok(request) => binary::encode(&self.join(request).await),
-                Err(_) => return responder.unsupported(),
-            },
-            RpcMethod::SyncClock => match clock_sync::serve(self.cores.get(), &body) {
-                Some(bytes) => bytes,
-                None => return responder.unsupported(),
-            },
-            RpcMethod::WaitApplied => match apply_barrier::serve(self.cores.get(), &body).await {
-                Some(bytes) => bytes,
-                None => return responder.unsupported(),
-            },
-            _ => return responder.unsupported(),
-        };
-        // The caller may have disconnected.
-        let _ = responder.send(bytes).await;
+    /// Passes a request to Raft and returns its response.
+    pub fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+        self.meta.handle_rpc(from, kind, body)
+    }
+
+    /// Handles a [`JoinRequest`]. Returns `None` if it cannot be decoded.
+    pub async fn serve_join(&self, body: &[u8]) -> Option<Vec<u8>> {
+        let request = binary::decode_exact(body).ok()?;
+        Some(binary::encode(&self.join(request).await))
+    }
+
+    /// Returns this core's handle, or `None` until the clock is initialized.
+    pub fn cores(&self) -> Option<&Cores> {
+        self.cores.get()
     }
 
     async fn join(&self, request: JoinRequest) -> JoinResponse {

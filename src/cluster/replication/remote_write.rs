@@ -1,5 +1,4 @@
-//! Encodes and handles the RPCs of the write path. Also dispatches the other replication RPCs, such as the
-//! status request that is specified in [`watermark`].
+//! Encodes and handles the RPCs of the write path.
 //!
 //! ```text
 //! Write           request    per batch: varint shard, varint group, varint epoch, varint length, batch
@@ -24,19 +23,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
 
+use super::field_types;
 use super::gap::GapRecorder;
 use super::split::Response;
-use super::{field_types, status};
-use crate::cluster::handoff::HintQueues;
-use crate::cluster::repair::{backup_source, shard_copy};
-use crate::cluster::{Nodes, RpcError, RpcMethod};
+use crate::cluster::{Nodes, RpcError};
 use crate::cores::Cores;
 
 /// How long a replica waits for its metadata to catch up with the coordinator's.
@@ -156,7 +152,7 @@ pub fn write_results_from_rpc(
     }
 }
 
-/// Encodes a [`RpcMethod::RegisterFields`] request.
+/// Encodes a `RegisterFields` request.
 pub fn encode_fields_request(group: ShardGroupId, fields: Vec<FieldDefinition>) -> Vec<u8> {
     binary::encode(&(group, fields))
 }
@@ -173,7 +169,7 @@ pub fn decode_fields_response(mut response: &[u8]) -> Result<Vec<FieldDefinition
     }
 }
 
-/// Handles inbound replication RPCs on one core.
+/// Handles the RPCs of the write path on one core.
 pub struct ReplicaService {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
@@ -194,27 +190,17 @@ impl ReplicaService {
         Self { cores, nodes, local_shards: RefCell::default(), record_gaps: None }
     }
 
-    /// Records the gaps that peers report in `hints`.
-    pub fn with_gap_store<D: Disk>(self, hints: &HintQueues<D>) -> Self {
-        Self { record_gaps: Some(hints.gap_recorder()), ..self }
+    /// Stores the gaps that peers report with `record_gaps`.
+    pub fn with_gap_recorder(self, record_gaps: GapRecorder) -> Self {
+        Self { record_gaps: Some(record_gaps), ..self }
     }
 
-    /// Handles a replication RPC. Returns `None` for other methods and for requests that cannot be decoded.
-    pub async fn serve(&self, method: RpcMethod, body: &[u8]) -> Option<Vec<u8>> {
-        match method {
-            RpcMethod::Write => self.write(body).await,
-            RpcMethod::RegisterFields => self.register_fields(body).await,
-            RpcMethod::KnownFields => field_types::serve_known_fields(&self.cores, body).await,
-            RpcMethod::ShardFiles => shard_copy::serve(&self.cores, body).await,
-            RpcMethod::ImportFiles => backup_source::serve(&self.cores, body).await,
-            RpcMethod::ReplicationStatus => Some(binary::encode(&status::local_status(&self.cores).await)),
-            RpcMethod::ReportGaps => {
-                let (node, gaps) = binary::decode_exact(body).ok()?;
-                let recorded = self.record_gaps.as_ref()?(node, gaps).await;
-                Some(if recorded.is_ok() { vec![0] } else { Vec::new() })
-            }
-            _ => None,
-        }
+    /// Durably records the gaps that a peer reports. Returns `None` if the request cannot be decoded or there
+    /// is no gap recorder.
+    pub async fn report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
+        let (node, gaps) = binary::decode_exact(body).ok()?;
+        let recorded = self.record_gaps.as_ref()?(node, gaps).await;
+        Some(if recorded.is_ok() { vec![0] } else { Vec::new() })
     }
 
     /// Handles a write request. Batches reported as stored are durable. Returns `None` if the request cannot
@@ -261,7 +247,8 @@ impl ReplicaService {
         Some(response)
     }
 
-    async fn register_fields(&self, body: &[u8]) -> Option<Vec<u8>> {
+    /// Assigns the types of new fields. Returns `None` if the request cannot be decoded.
+    pub async fn register_fields(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (group, fields): (ShardGroupId, Vec<FieldDefinition>) = binary::decode_exact(body).ok()?;
         let mut response = Vec::new();
         match self.assign_types(group, fields).await {

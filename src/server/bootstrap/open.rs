@@ -41,7 +41,7 @@ pub async fn start<D: Disk>(
     services: Rc<dyn NodeServices>,
 ) -> Result<Started<D>, String> {
     let error_text = |error: tidemark_engine::Error| error.to_string();
-    let others = peers.as_ref().map(|others| (Rc::clone(&others.nodes), Rc::clone(&others.calls)));
+    let others = peers.as_ref().map(|others| (Rc::clone(&others.nodes), Rc::clone(&others.meta_service)));
     let first = match setup.endpoint.core() {
         0 => Some(open_meta(runtime, disks.meta, &disks.data, descriptor, peers).await?),
         _ => None,
@@ -49,10 +49,10 @@ pub async fn start<D: Disk>(
     let meta = first.as_ref().map(|(meta, _)| meta.clone());
     let core =
         start::open(runtime.clone(), disks.data.clone(), setup, first, services).await.map_err(error_text)?;
-    if let Some((nodes, calls)) = &others
-        && let Some(calls) = calls.get()
+    if let Some((nodes, meta_service)) = &others
+        && let Some(meta_service) = meta_service.get()
     {
-        clock_sync::initialize(&core.cores, &**nodes, calls, &disks.data).await.map_err(error_text)?;
+        clock_sync::initialize(&core.cores, &**nodes, meta_service, &disks.data).await.map_err(error_text)?;
         runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), disks.data));
     }
     if meta.is_some() {

@@ -57,7 +57,7 @@ pub struct BootstrapPeers {
     /// Addresses of existing members. Empty if the node is not configured to join a cluster.
     pub join: Vec<String>,
     /// The handler for metadata RPCs, set once the meta store is open.
-    pub calls: Rc<OnceCell<Rc<MetaService>>>,
+    pub meta_service: Rc<OnceCell<Rc<MetaService>>>,
     /// Called with an error message if this node was removed from the cluster while it was down.
     pub on_removed: Rc<dyn Fn(String)>,
 }
@@ -106,8 +106,8 @@ pub async fn open_meta<D: Disk>(
     let known = match &peers {
         Some(peers) => {
             let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
-            let calls = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
-            let _ = peers.calls.set(Rc::new(calls));
+            let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
+            let _ = peers.meta_service.set(Rc::new(service));
             match (meta.is_alone(), meta.current().node(identity.node).is_some()) {
                 (true, _) => start.bootstrap(data_disk).await?,
                 (false, true) => start.rejoin(peers),
@@ -259,7 +259,7 @@ impl Startup<'_> {
             (Rc::clone(&peers.nodes), self.runtime.clone(), self.request(data.cluster_id));
         let known = data.nodes.iter().filter(|node| node.id != this).map(|node| node.tcp_address.clone());
         let mut addresses: Vec<String> = peers.join.iter().cloned().chain(known).collect();
-        let (member_calls, on_removed) = (Rc::clone(&peers.calls), Rc::clone(&peers.on_removed));
+        let (meta_service, on_removed) = (Rc::clone(&peers.meta_service), Rc::clone(&peers.on_removed));
         self.runtime.spawn(Priority::Control, async move {
             // Notify each peer once. Peers that stay down learn the address from the others.
             for _ in 0..JOIN_TIMEOUT.as_millis() / JOIN_RETRY_INTERVAL.as_millis() {
@@ -267,8 +267,8 @@ impl Startup<'_> {
                 for address in addresses {
                     match send_join(&*nodes, &address, &request).await {
                         Ok(JoinResponse::Joined(joined)) => {
-                            if let Some(calls) = member_calls.get() {
-                                calls.update_addresses(&joined);
+                            if let Some(service) = meta_service.get() {
+                                service.update_addresses(&joined);
                             }
                         }
                         Ok(JoinResponse::Rejected(reason)) => {

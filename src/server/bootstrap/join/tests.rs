@@ -7,17 +7,19 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 
+use futures_lite::future::zip;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 
 use super::*;
 use crate::cluster::{NodeState, Responder, ResponseStream, RpcError};
+use crate::server::rpc_dispatch::RpcDispatcher;
 
-type Calls = Rc<OnceCell<Rc<MetaService>>>;
+type MetaServiceSlot = Rc<OnceCell<Rc<MetaService>>>;
 
 /// The RPC handler at each address.
-type Hosts = Rc<RefCell<BTreeMap<String, Calls>>>;
+type Hosts = Rc<RefCell<BTreeMap<String, MetaServiceSlot>>>;
 
 /// One node's view of the simulated network.
 struct Network {
@@ -69,14 +71,19 @@ impl Nodes for Network {
         body: Vec<u8>,
         time: Duration,
     ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
-        let calls = self.hosts.borrow().get(&address).and_then(|calls| calls.get().cloned());
+        let meta_service =
+            self.hosts.borrow().get(&address).and_then(|meta_service| meta_service.get().cloned());
         let (from, runtime) = (self.local_id(), self.runtime.clone());
         Box::pin(async move {
             runtime.sleep(Duration::from_millis(1)).await;
-            let calls = calls.ok_or_else(|| RpcError::NotSent("connection refused".to_owned()))?;
-            let mut answer = Collected::default();
-            let answered = runtime.timeout(time, calls.serve(from, call, body, &mut answer)).await;
-            answered.map(|()| answer.0).ok_or_else(|| RpcError::Unknown("timed out".to_owned()))
+            let meta_service =
+                meta_service.ok_or_else(|| RpcError::NotSent("connection refused".to_owned()))?;
+            let (mut response, channel) = (Collected::default(), flume::unbounded());
+            let dispatcher = RpcDispatcher::new(&channel);
+            let meta_core = async { channel.1.recv_async().await.unwrap().run(meta_service).await };
+            let served = zip(dispatcher.dispatch(from, call, body, &mut response), meta_core);
+            let served = runtime.timeout(time, served).await;
+            served.map(|_| response.0).ok_or_else(|| RpcError::Unknown("timed out".to_owned()))
         })
     }
 
@@ -126,8 +133,8 @@ impl TestCluster {
         join: &[&str],
         dirs: &Dirs,
     ) -> Result<(MetaStore, start::InitialState)> {
-        let calls = Calls::default();
-        self.hosts.borrow_mut().insert(address.to_owned(), Rc::clone(&calls));
+        let meta_service = MetaServiceSlot::default();
+        self.hosts.borrow_mut().insert(address.to_owned(), Rc::clone(&meta_service));
         let nodes = Rc::new(Network {
             runtime: self.runtime.clone(),
             hosts: Rc::clone(&self.hosts),
@@ -142,8 +149,9 @@ impl TestCluster {
             cores: 1,
         };
         let join = join.iter().map(|address| (*address).to_owned()).collect();
-        let (follows, known) = (Rc::clone(&nodes), Rc::clone(&calls));
-        let neighbors = BootstrapPeers { nodes, join, calls, on_removed: Rc::new(|why| panic!("{why}")) };
+        let (follows, known) = (Rc::clone(&nodes), Rc::clone(&meta_service));
+        let neighbors =
+            BootstrapPeers { nodes, join, meta_service, on_removed: Rc::new(|why| panic!("{why}")) };
         let started =
             open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &about, Some(neighbors)).await?;
         // Propagate metadata changes, as the core services do in production.
