@@ -17,11 +17,11 @@ use tidemark_net::socket::uring::{self, SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
-use super::core_main::{self, Stop};
+use super::accept::{ACCEPT_RETRY, Stop, open};
+use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
+use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
-use super::{BIND_TIMEOUT, wait_until_free};
 use crate::cores::{TaggedStats, counters};
-use crate::http::Http;
 use crate::input::batch::{self, BatchCounters, Batcher};
 use crate::input::collectd::auth_file::AuthFile;
 use crate::input::collectd::protection::{SecurityLevel, SecurityPolicy, Users};
@@ -29,9 +29,6 @@ use crate::input::collectd::{self, TypesDb};
 use crate::input::graphite::template::Templates;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
-
-/// Delay after a failed accept, since the process may be out of file descriptors.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// One core's bound sockets, each with the index of its configuration section.
 #[derive(Default)]
@@ -42,13 +39,6 @@ pub struct InputSockets {
     graphite: Vec<(usize, OwnedFd)>,
     opentsdb: Vec<(usize, OwnedFd)>,
     collectd: Vec<(usize, OwnedFd, collectd::Settings)>,
-}
-
-/// TLS configurations, indexed by configuration section.
-#[derive(Clone, Default)]
-pub struct InputTls {
-    pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
-    pub opentsdb: Vec<Option<Arc<rustls::ServerConfig>>>,
 }
 
 /// Collects statistics from a core's listeners.
@@ -206,7 +196,7 @@ fn templates(section: &tidemark_config::Graphite) -> Result<Templates, String> {
 
 /// Starts every enabled listener on this core.
 pub fn start(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     config: &Config,
     sockets: InputSockets,
     certificates: &ActiveCertificates,
@@ -216,27 +206,27 @@ pub fn start(
     for (position, socket) in sockets.tcp {
         let certificates = certificates.clone();
         let tls = move || certificates.tcp(position);
-        start_tcp(http, config, &config.tcp[position], socket, tls, stop)?;
+        start_tcp(services, config, &config.tcp[position], socket, tls, stop)?;
     }
     for (position, socket) in sockets.udp {
-        start_udp(http, config, &config.udp[position], socket, stop, listeners)?;
+        start_udp(services, config, &config.udp[position], socket, stop, listeners)?;
     }
     for (position, socket) in sockets.graphite {
-        start_graphite(http, &config.graphite[position], socket, stop, listeners)?;
+        start_graphite(services, &config.graphite[position], socket, stop, listeners)?;
     }
     for (position, socket) in sockets.opentsdb {
         let certificates = certificates.clone();
         let tls = move || certificates.opentsdb(position);
-        start_opentsdb(http, &config.opentsdb[position], socket, tls, stop, listeners)?;
+        start_opentsdb(services, &config.opentsdb[position], socket, tls, stop, listeners)?;
     }
     for (position, socket, settings) in sockets.collectd {
-        start_collectd(http, &config.collectd[position], socket, settings, stop, listeners);
+        start_collectd(services, &config.collectd[position], socket, settings, stop, listeners);
     }
     Ok(())
 }
 
 fn start_tcp(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     config: &Config,
     section: &tidemark_config::Tcp,
     socket: OwnedFd,
@@ -253,24 +243,24 @@ fn start_tcp(
         validate_keys: config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
-        login: config.http.auth_enabled.then(|| login_check(http, &settings.database)),
-        writer: Rc::clone(&http.writer),
-        runtime: http.cores.runtime().clone(),
+        login: config.http.auth_enabled.then(|| login_check(services, &settings.database)),
+        writer: Rc::clone(&services.writer),
+        runtime: services.cores.runtime().clone(),
         settings,
     });
-    let counting = Rc::clone(http);
-    accept(http, socket, tls, stop, move |stream| {
-        let (input, http) = (Rc::clone(&input), Rc::clone(&counting));
+    let counting = Rc::clone(services);
+    accept(services, socket, tls, stop, move |stream| {
+        let (input, services) = (Rc::clone(&input), Rc::clone(&counting));
         async move {
             let served = input.serve(stream).await?;
-            counters::add(&http.cores.counters().tcp_points, served.points);
+            counters::add(&services.cores.counters().tcp_points, served.points);
             Ok(())
         }
     })
 }
 
 fn start_udp(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     config: &Config,
     section: &tidemark_config::Udp,
     socket: OwnedFd,
@@ -287,10 +277,10 @@ fn start_udp(
         unsigned: false,
         validate_keys: config.data.validate_keys,
     };
-    ensure_database(http, &section.database);
+    ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
-        writer: Rc::clone(&http.writer),
-        runtime: http.cores.runtime().clone(),
+        writer: Rc::clone(&services.writer),
+        runtime: services.cores.runtime().clone(),
         settings,
         counters: Rc::default(),
     });
@@ -308,19 +298,19 @@ fn start_udp(
             ("datagramsDropped", counted.kernel_drops.get()),
         ],
     });
-    http.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket), stop.wait()));
+    services.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket), stop.wait()));
     Ok(())
 }
 
 fn start_graphite(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     section: &tidemark_config::Graphite,
     socket: OwnedFd,
     stop: &Stop,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
-    let runtime = http.cores.runtime();
-    ensure_database(http, &section.database);
+    let runtime = services.cores.runtime();
+    ensure_database(services, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -331,7 +321,7 @@ fn start_graphite(
     };
     let input = Rc::new(graphite::GraphiteInput {
         templates: templates(section)?,
-        batches: Batcher::start(settings, Rc::clone(&http.writer), runtime),
+        batches: Batcher::start(settings, Rc::clone(&services.writer), runtime),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
@@ -352,7 +342,7 @@ fn start_graphite(
     });
     if protocol == "tcp" {
         return accept(
-            http,
+            services,
             socket,
             || None,
             stop,
@@ -368,14 +358,14 @@ fn start_graphite(
 }
 
 fn start_opentsdb(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     section: &tidemark_config::OpenTsdb,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     stop: &Stop,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
-    ensure_database(http, &section.database);
+    ensure_database(services, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -385,11 +375,11 @@ fn start_opentsdb(
         batch_timeout: section.batch_timeout.std(),
     };
     let input = Rc::new(opentsdb::OpenTsdbInput {
-        writer: Rc::clone(&http.writer),
-        runtime: http.cores.runtime().clone(),
-        batches: Batcher::start(settings, Rc::clone(&http.writer), http.cores.runtime()),
-        connections: http.connections.clone(),
-        body_pool: http.bodies.clone(),
+        writer: Rc::clone(&services.writer),
+        runtime: services.cores.runtime().clone(),
+        batches: Batcher::start(settings, Rc::clone(&services.writer), services.cores.runtime()),
+        connections: services.connections.clone(),
+        body_pool: services.bodies.clone(),
         log_errors: section.log_point_errors,
         counters: opentsdb::OpenTsdbCounters::default(),
     });
@@ -414,22 +404,22 @@ fn start_opentsdb(
         values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "opentsdb", tags: vec![("bind", bind.clone())], values }
     });
-    accept(http, socket, tls, stop, move |stream| {
+    accept(services, socket, tls, stop, move |stream| {
         let input = Rc::clone(&input);
         async move { input.serve(stream).await }
     })
 }
 
 fn start_collectd(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     section: &tidemark_config::Collectd,
     socket: OwnedFd,
     settings: collectd::Settings,
     stop: &Stop,
     listeners: &ListenerStats,
 ) {
-    let runtime = http.cores.runtime();
-    ensure_database(http, &section.database);
+    let runtime = services.cores.runtime();
+    ensure_database(services, &section.database);
     let batching = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -441,7 +431,7 @@ fn start_collectd(
     let input = Rc::new(collectd::CollectdInput {
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batches: Batcher::start(batching, Rc::clone(&http.writer), runtime),
+        batches: Batcher::start(batching, Rc::clone(&services.writer), runtime),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
         logged_types: RefCell::default(),
@@ -477,13 +467,13 @@ fn consistency(level: &str) -> Result<Consistency, String> {
 }
 
 /// Creates a listener's database if it is missing, because the listener's clients cannot.
-fn ensure_database(http: &Rc<Http>, name: &str) {
-    let cores = http.cores.clone();
+fn ensure_database(services: &Rc<Services>, name: &str) {
+    let cores = services.cores.clone();
     if cores.this() != 0 || cores.view().current().database(name).is_some() {
         return;
     }
     let command = Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true };
-    http.cores.runtime().spawn(Priority::Control, async move {
+    services.cores.runtime().spawn(Priority::Control, async move {
         if let Err(error) = cores.propose(command).await {
             tracing::warn!(%error, "failed to create the listener's database");
         }
@@ -491,12 +481,12 @@ fn ensure_database(http: &Rc<Http>, name: &str) {
 }
 
 /// Returns a login check that uses the HTTP users and requires write privilege on `database`.
-fn login_check(http: &Rc<Http>, database: &str) -> login::Authenticator {
-    let (http, database) = (Rc::clone(http), database.to_owned());
+fn login_check(services: &Rc<Services>, database: &str) -> login::Authenticator {
+    let (services, database) = (Rc::clone(services), database.to_owned());
     Rc::new(move |user, password| {
-        let (http, database) = (Rc::clone(&http), database.clone());
+        let (services, database) = (Rc::clone(&services), database.clone());
         Box::pin(async move {
-            let checked = http.credentials.check(&http.cores, &user, password).await;
+            let checked = services.credentials.check(&services.cores, &user, password).await;
             match checked.map_err(|denied| denied.to_string())? {
                 user if user.is_authorized(Privilege::Write, &database) => Ok(()),
                 user => Err(format!(
@@ -514,7 +504,7 @@ fn precision(token: &str) -> Result<Precision, String> {
 
 /// Accepts connections until shutdown and serves each in its own task.
 fn accept<F>(
-    http: &Rc<Http>,
+    services: &Rc<Services>,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     stop: &Stop,
@@ -524,7 +514,7 @@ where
     F: Future<Output = std::io::Result<()>> + 'static,
 {
     let listener = SocketListener::tcp(socket).map_err(|error| format!("cannot listen: {error}"))?;
-    let runtime = http.cores.runtime().clone();
+    let runtime = services.cores.runtime().clone();
     let (task_runtime, serve) = (runtime.clone(), Rc::new(serve));
     let accepting = async move {
         loop {
@@ -538,7 +528,7 @@ where
             };
             let (runtime, tls, serve) = (task_runtime.clone(), tls(), Rc::clone(&serve));
             task_runtime.spawn(Priority::Ingest, async move {
-                let served = match core_main::open(accepted, tls, &runtime).await {
+                let served = match open(accepted, tls, &runtime).await {
                     Ok(stream) => serve(stream).await,
                     Err(error) => Err(error),
                 };

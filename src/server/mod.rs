@@ -5,24 +5,28 @@
 //! stops listeners, connections, services, stores and the meta store, in that order. The thread that calls
 //! [`run`] is the control thread, which waits for signals and for events from the cores.
 
+mod accept;
+mod bind_retry;
 pub mod bootstrap;
+mod control;
 mod core_main;
 mod inputs;
 pub mod process;
+mod registry;
 pub mod rpc_dispatch;
 pub mod rpc_listener;
+pub mod services;
+mod sockets;
 mod tls;
 
-use std::io::{ErrorKind, Write};
-use std::net::SocketAddr;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, or};
-use tidemark_config::{Config, EffectiveConfig, socket_address};
+use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
 use tidemark_influxql::time_zone;
-use tidemark_net::socket::uring;
 use tidemark_runtime::{glommio, host, retention_clock};
 
 use crate::cluster::RpcAuth;
@@ -31,22 +35,20 @@ use crate::cores::start::{
     CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
 };
 use bootstrap::resources::{Dirs, Resources};
-use core_main::{ControlCommand, CoreMain, Event, Sockets};
+use control::{ControlCommand, Event};
+use core_main::CoreMain;
 use process::log::LineWriter;
 use process::pidfile::Pidfile;
 use process::progress::Progress;
 use process::recent_logs::RecentWarnings;
 use process::signals::{SignalAction, Signals};
+use sockets::Sockets;
 use tls::certificates::Certificates;
 
 pub use bootstrap::resources::wals_replayed;
 
 /// Time limit for a clean shutdown, after which the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long startup waits for an address that is in use, and how often it retries.
-const BIND_TIMEOUT: Duration = Duration::from_secs(3);
-const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
@@ -185,7 +187,7 @@ impl Node<'_> {
         let cores = self.resources.cores;
         let config = self.config;
         let (certificates, access) = (Certificates::read(config)?, rpc_listener::access(config)?);
-        let (mut sockets, address) = bind(config, cores)?;
+        let (mut sockets, address) = sockets::bind(config, cores)?;
         let (node_sockets, node_address) = rpc_listener::bind(config, &access, cores);
         for (core, socket) in sockets.iter_mut().zip(node_sockets) {
             core.nodes = socket;
@@ -397,57 +399,6 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
         scrub_interval_ns: config.engine.scrub_interval.0,
         files_open_max: resources.files_open_max,
     }
-}
-
-/// Retries `check` for up to `wait_max` while the address is in use. The kernel releases a killed process's
-/// io_uring instances and their sockets shortly after it exits, so an immediate restart has to wait.
-fn wait_until_free<A: Copy, T>(
-    check: impl Fn(A) -> std::io::Result<T>,
-    address: A,
-    wait_max: Duration,
-) -> std::io::Result<T> {
-    let deadline = Instant::now() + wait_max;
-    loop {
-        match check(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(BIND_RETRY_INTERVAL);
-            }
-            result => return result,
-        }
-    }
-}
-
-/// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
-fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
-    let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
-    let mut bound = None;
-    if config.http.enabled {
-        let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
-        let listen_error = |error| format!("cannot listen on {requested}: {error}");
-        wait_until_free(uring::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
-        let mut address = requested;
-        for core in &mut sockets {
-            let socket = uring::bind_tcp(address).map_err(listen_error)?;
-            // With port 0, the other cores reuse the port assigned to the first socket.
-            address = uring::local_address(&socket).map_err(listen_error)?;
-            core.http = Some(socket);
-        }
-        bound = Some(address);
-    }
-    if config.http.unix_socket_enabled {
-        let path = &config.http.bind_socket;
-        let mode = u32::from_str_radix(config.http.unix_socket_permissions.trim_start_matches("0o"), 8);
-        let group = bootstrap::resources::group_id(&config.http.unix_socket_group)?;
-        let mode = mode.unwrap_or(0o777);
-        let bind = |path| uring::bind_unix(path, mode, group);
-        let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
-        // Core 0 accepts connections and distributes them to the other cores.
-        sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
-    }
-    for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
-        core.inputs = inputs;
-    }
-    Ok((sockets, bound))
 }
 
 /// Waits until every core has reported `wanted`. Returns an error if a core fails.

@@ -2,30 +2,21 @@
 //!
 //! A standalone server does not need it, so a failure to bind is logged and does not prevent startup.
 
-use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::{Config, socket_address};
-use tidemark_engine::disk::Disk;
-use tidemark_meta::MetaStore;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::{Listener, uring};
 use tidemark_runtime::{Priority, Runtime};
 
+use super::bind_retry::wait_until_free;
 use super::bootstrap::join::BootstrapPeers;
 use super::rpc_dispatch::{ForwardedRpc, RpcDispatcher, serve_meta_rpcs};
-use super::{tls, wait_until_free};
-use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
-use crate::cluster::repair::{anti_entropy, shard_copy};
-use crate::cluster::replication::watermark;
-use crate::cluster::{self, Handshaker, Nodes, Peers, RpcAuth};
-use crate::cores::Cores;
-use crate::statement::executor::Executor;
-use crate::write::WriteBackend;
-use crate::write::replicas::PeerContext;
+use super::tls;
+use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 
 /// How long to wait for the RPC port. This is short because the node's previous process has already released
 /// the HTTP port by now. If the RPC port stays in use, another process owns it.
@@ -117,41 +108,4 @@ pub fn bootstrap_peers(
         meta_service,
         on_removed,
     }
-}
-
-/// Connects this core's write and query paths to the cluster. `meta` is set only on core 0.
-pub async fn attach_to_cluster<D: Disk>(
-    cores: &Cores,
-    executor: &Executor,
-    owners: &WriteBackend,
-    config: &Config,
-    peers: Peers,
-    hints_disk: D,
-    meta: Option<MetaStore>,
-) -> tidemark_engine::Result<HintQueues<D>> {
-    let nodes: Rc<dyn Nodes> = Rc::new(peers);
-    let (write_timeout, hinted_handoff) = (config.coordinator.write_timeout.std(), &config.hinted_handoff);
-    let limits = HintLimits::per_core(hinted_handoff, write_timeout, cores.count());
-    let hints = HintQueues::open(hints_disk, HintContext::new(cores, Rc::clone(&nodes)), limits).await?;
-    executor.join(Rc::clone(&nodes));
-    owners.join(PeerContext {
-        nodes: Rc::clone(&nodes),
-        hints: Rc::new(hints.clone()),
-        runtime: cores.runtime().clone(),
-        write_timeout,
-        send_credits: RefCell::default(),
-    });
-    if let Some(meta) = meta {
-        let (unreachable, copy_nodes) = (owners.clone(), Rc::clone(&nodes));
-        let unreachable = move || unreachable.unreachable_nodes();
-        let copies =
-            shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());
-        cores.runtime().spawn(Priority::Control, copies);
-        cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
-        cores
-            .runtime()
-            .spawn(Priority::Control, watermark::run(cores.clone(), nodes, meta, hints.gap_recorder()));
-        executor.meta_changed();
-    }
-    Ok(hints)
 }

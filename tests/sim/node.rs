@@ -19,6 +19,7 @@ use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
 use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, Started, start};
 use tidemark::server::rpc_dispatch::RpcDispatcher;
+use tidemark::server::services::attach_to_cluster;
 use tidemark::server::{rpc_listener, wals_replayed};
 use tidemark::statement::executor::{Executor, RequestContext};
 use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
@@ -301,15 +302,8 @@ impl Node {
                 services.update_peers();
                 let replica = ReplicaService::new(core.cores.clone(), Rc::new(peers.clone()));
                 let (owners, disk) = (writer.backend(), disk.clone());
-                let joined = rpc_listener::attach_to_cluster(
-                    &core.cores,
-                    &executor,
-                    owners,
-                    &config,
-                    peers,
-                    disk,
-                    meta.clone(),
-                );
+                let joined =
+                    attach_to_cluster(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
                 let hints = joined.await.map_err(|error| error.to_string())?;
                 let replica = replica.with_gap_recorder(hints.gap_recorder());
                 dispatcher.enable_data_rpcs(core.cores.clone(), replica, executor.clone());

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use tidemark_config::Config;
 
-use crate::server::inputs::InputTls;
-use crate::server::tls;
+use crate::server::tls::{self, InputTls};
 
 type Tls = Option<Arc<rustls::ServerConfig>>;
 

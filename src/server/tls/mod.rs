@@ -16,8 +16,14 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use tidemark_config::{Config, Tls};
 
-use super::inputs::InputTls;
 use crate::cluster::NodeTls;
+
+/// The input listeners' TLS configurations, indexed by configuration section.
+#[derive(Clone, Default)]
+pub struct InputTls {
+    pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
+    pub opentsdb: Vec<Option<Arc<rustls::ServerConfig>>>,
+}
 
 /// The validated `[tls]` settings.
 struct TlsPolicy {

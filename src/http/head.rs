@@ -1,0 +1,35 @@
+//! The part of a request that handlers can inspect before they read its body.
+
+use std::cell::OnceCell;
+
+use http::header::{self, HeaderName, HeaderValue};
+use http::request::Parts;
+use tidemark_net::socket::Peer;
+use tidemark_query::encode::Format;
+
+use super::parameters::Parameters;
+
+/// A request without its body.
+pub(crate) struct Head {
+    pub parts: Parts,
+    pub parameters: Parameters,
+    pub peer: Peer,
+    pub request_id: HeaderValue,
+    /// The form fields from the body, once it has been read.
+    pub form: OnceCell<Parameters>,
+}
+
+impl Head {
+    pub fn header(&self, name: HeaderName) -> &str {
+        self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    /// Returns the response format that the client requested.
+    pub fn format(&self) -> Format {
+        match Format::from_accept(self.header(header::ACCEPT)) {
+            // As in InfluxDB, `pretty` is read only from the URL.
+            Format::Json { .. } => Format::Json { pretty: self.parameters.is_true("pretty") },
+            other => other,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Tracks the databases that recently rejected lines, whose request bodies are buffered and not streamed.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use hashbrown::HashMap;
+
+/// How long after a rejection a database's bodies are buffered.
+const WATCH_DURATION: Duration = Duration::from_secs(3600);
+
+/// Minimum time between renewals of a watch, which lasts this much longer to compensate. Each renewal is
+/// broadcast to all cores, so it must be rate-limited.
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum watched databases. For others, rejected lines are recorded only from short bodies.
+const DATABASES_MAX: usize = 1_000;
+
+/// Databases with recent rejections, and when each watch expires (monotonic ns). All cores watch the same
+/// databases, because the next body may arrive on any of them.
+#[derive(Default)]
+pub struct RejectWatch(RefCell<HashMap<String, u64>>);
+
+impl RejectWatch {
+    pub fn covers(&self, database: &str, now_ns: u64) -> bool {
+        self.0.borrow().get(database).is_some_and(|until| now_ns < *until)
+    }
+
+    /// Starts or renews a watch. Returns `false` if it was renewed recently or too many databases are
+    /// watched.
+    pub fn begin(&self, database: &str, now_ns: u64) -> bool {
+        let mut databases = self.0.borrow_mut();
+        let until = now_ns + WATCH_DURATION.as_nanos() as u64;
+        if databases.get(database).is_some_and(|expiry| until <= *expiry) {
+            return false;
+        }
+        if databases.len() >= DATABASES_MAX {
+            databases.retain(|_, until| now_ns < *until);
+        }
+        if databases.len() >= DATABASES_MAX && !databases.contains_key(database) {
+            return false;
+        }
+        databases.insert(database.to_owned(), until + RENEW_INTERVAL.as_nanos() as u64);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watch_renews_once_a_minute_and_lasts_an_hour() {
+        let (watch, second) = (RejectWatch::default(), 1_000_000_000);
+        let renewals = (0..600).filter(|at| watch.begin("db", at * second)).count();
+        assert_eq!(renewals, 10);
+        assert!(watch.covers("db", (599 + 3_599) * second) && !watch.covers("other", 0));
+        assert!(!watch.covers("db", (599 + 3_661) * second));
+    }
+
+    #[test]
+    fn existing_watches_survive_the_database_limit() {
+        let (watch, hours) = (RejectWatch::default(), 3_600_000_000_000);
+        assert!((0..DATABASES_MAX).all(|at| watch.begin(&at.to_string(), 0)));
+        assert!(!watch.begin("more", 1) && !watch.covers("more", 2) && watch.covers("0", 2));
+        assert!(watch.begin("0", hours), "an existing watch is renewed");
+        assert!(
+            watch.begin("more", 2 * hours) && watch.covers("0", 2 * hours),
+            "expired watches are evicted"
+        );
+    }
+}

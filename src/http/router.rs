@@ -1,0 +1,256 @@
+//! Routes each request to its handler, and runs the steps that are common to all requests.
+
+use std::cell::{Cell, OnceCell};
+use std::rc::Rc;
+
+use http::header::{self, HeaderMap, HeaderValue};
+use http::request::Parts;
+use http::{Method, Request, Response};
+use tidemark_net::http1::{self, RequestBody, ResponseBody};
+use tidemark_net::socket::{BoxStream, Peer};
+use tidemark_runtime::Priority;
+
+use super::{Head, Http, Parameters, console, reply};
+use crate::cores::counters::{self, GaugeGuard};
+use crate::error::ApiError;
+
+const NO_HOST: &str = "400 Bad Request: missing required Host header";
+
+/// Buffered responses smaller than this are not worth compressing.
+const GZIP_BYTES_MIN: u64 = 512;
+
+/// Identifies the handler for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Route {
+    Options,
+    Write,
+    WriteV2,
+    Query,
+    Ping,
+    Status,
+    Health,
+    Ready,
+    Metrics,
+    DebugVars,
+    DebugRequests,
+    ProcessContinuousQueries,
+    PrometheusWrite,
+    PrometheusRead,
+    Migration,
+    FluxUnsupported,
+    V2Unsupported,
+    Console,
+    ConsoleApi,
+}
+
+/// Path, methods and handler of each route.
+const ROUTES: [(&str, &[Method], Route); 25] = [
+    ("/write", &[Method::OPTIONS], Route::Options),
+    ("/query", &[Method::OPTIONS], Route::Options),
+    ("/write", &[Method::POST], Route::Write),
+    ("/query", &[Method::GET, Method::POST], Route::Query),
+    ("/api/v2/write", &[Method::POST], Route::WriteV2),
+    ("/api/v1/prom/write", &[Method::POST], Route::PrometheusWrite),
+    ("/api/v1/prom/read", &[Method::POST], Route::PrometheusRead),
+    ("/api/v2/query", &[Method::GET, Method::POST], Route::FluxUnsupported),
+    ("/api/v2/query/analyze", &[Method::POST], Route::FluxUnsupported),
+    ("/api/v2/query/ast", &[Method::POST], Route::FluxUnsupported),
+    ("/data/process_continuous_queries", &[Method::POST], Route::ProcessContinuousQueries),
+    ("/move/catalogue", &[Method::GET, Method::POST], Route::Migration),
+    ("/move/fields", &[Method::POST], Route::Migration),
+    ("/move/file", &[Method::GET, Method::POST], Route::Migration),
+    ("/move/files", &[Method::GET], Route::Migration),
+    ("/move/moment", &[Method::GET], Route::Migration),
+    ("/move/room", &[Method::GET], Route::Migration),
+    ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
+    ("/status", &[Method::GET, Method::HEAD], Route::Status),
+    ("/health", &[Method::GET, Method::HEAD], Route::Health),
+    ("/ready", &[Method::GET, Method::HEAD], Route::Ready),
+    ("/metrics", &[Method::GET], Route::Metrics),
+    ("/debug/vars", &[Method::GET], Route::DebugVars),
+    ("/debug/requests", &[Method::GET], Route::DebugRequests),
+    ("/debug/vars/", &[Method::GET], Route::DebugVars),
+];
+
+fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBody>> {
+    let (method, path) = (&parts.method, parts.uri.path());
+    let mut allowed = Vec::new();
+    if has_console && console::serves(path, &parts.headers) {
+        let methods = console::methods(path);
+        if methods.contains(method) {
+            return Ok(if path.starts_with(console::API) { Route::ConsoleApi } else { Route::Console });
+        }
+        allowed.extend(methods.iter().map(Method::as_str));
+    }
+    for (route_path, methods, route) in ROUTES {
+        if route_path == path {
+            if methods.contains(method) {
+                return Ok(route);
+            }
+            allowed.extend(methods.iter().map(Method::as_str));
+        }
+    }
+    if allowed.is_empty() && path.starts_with("/api/v2/") {
+        return Ok(Route::V2Unsupported);
+    }
+    if allowed.is_empty() {
+        return Err(reply::text_error(404, "404 page not found\n"));
+    }
+    let mut response = reply::text_error(405, "Method Not Allowed\n");
+    if let Ok(value) = HeaderValue::from_str(&allowed.join(", ")) {
+        response.headers_mut().insert(header::ALLOW, value);
+    }
+    Err(response)
+}
+
+impl Http {
+    /// Serves a connection until it closes. Each request sets `priority`, which selects the connection's task
+    /// queue.
+    pub async fn serve(self: &Rc<Self>, stream: BoxStream, priority: &Cell<Priority>) {
+        let peer = stream.peer();
+        let served = self.connections.serve(stream, |peer, request| {
+            match request.uri().path() {
+                "/query" | "/api/v1/prom/read" => priority.set(Priority::Interactive),
+                // Console requests must not delay writes.
+                path if path.starts_with(console::PATH_PREFIX) => priority.set(Priority::Interactive),
+                _ => priority.set(Priority::Ingest),
+            }
+            let http = Rc::clone(self);
+            async move { http.respond(peer, request).await }
+        });
+        if let Err(error) = served.await {
+            tracing::debug!(%peer, %error, "connection ended");
+        }
+    }
+
+    async fn respond(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<ResponseBody> {
+        let runtime = self.cores.runtime();
+        let counters = self.cores.counters();
+        let started_ns = runtime.monotonic_ns();
+        counters::add(&counters.requests, 1);
+        let _active = GaugeGuard::new(&counters.requests_active_now);
+
+        let (parts, body) = request.into_parts();
+        let request_id = reply::request_id(&parts.headers, runtime);
+        let (parameters, malformed) = match self.parse_parameters(http1::query(&parts).as_bytes()).await {
+            Ok(parameters) => (parameters, None),
+            Err(error) => (Parameters::default(), Some(error)),
+        };
+        let head = Head { parts, parameters, peer, request_id, form: OnceCell::new() };
+
+        if let path @ ("/write" | "/query" | "/api/v2/write" | "/api/v1/prom/write" | "/api/v1/prom/read") =
+            head.parts.uri.path()
+        {
+            let sender = || match head.parameters.get("u") {
+                "" => format!("{}", head.peer),
+                user => format!("{user}:{}", head.peer),
+            };
+            self.requests.record(sender, path.ends_with("/write"));
+        }
+        let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
+            _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, NO_HOST)),
+            (Err(response), _) => Ok(response),
+            (Ok(_), Some(error)) => Err(error),
+            (Ok(route), None) => self.handle(route, &head, body).await,
+        };
+        let mut reply =
+            handled.unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format()));
+        self.add_response_headers(&head, &mut reply);
+
+        let took_ns = runtime.monotonic_ns() - started_ns;
+        counters::add(&counters.requests_ns, took_ns);
+        match reply.status().as_u16() {
+            401 => counters::add(&counters.auth_failures, 1),
+            400..=499 => counters::add(&counters.client_errors, 1),
+            500..=599 => counters::add(&counters.server_errors, 1),
+            _ => {}
+        }
+        // Console requests are not logged, because an open console polls every second.
+        let is_console =
+            head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();
+        if let Some(log) = self.access_log.as_ref().filter(|_| !is_console) {
+            log.write(&self.config.http, &head, &reply, runtime.wall_ns(), took_ns);
+        }
+        if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply) {
+            let (mut parts, response_body) = reply.into_parts();
+            parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            parts.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+            return Response::from_parts(parts, response_body.gzip());
+        }
+        reply
+    }
+
+    async fn handle(
+        self: &Rc<Self>,
+        route: Route,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        // A GET only reads, except on `/query`, which decides by its statements.
+        if head.parts.method == Method::GET && route != Route::Query {
+            body.cancellation().allow();
+        }
+        match route {
+            Route::Options => Ok(reply::with_body(200, reply::TEXT, "")),
+            Route::Query => self.query(head, body).await,
+            Route::Write => self.write(head, body).await,
+            Route::WriteV2 => self.write_v2(head, body).await,
+            Route::Ping => self.ping(head).await,
+            Route::Status => self.status(),
+            Route::Health => self.health(head).await,
+            Route::Ready => self.ready(head).await,
+            Route::Metrics => self.metrics(head).await,
+            Route::DebugVars => self.debug_vars(head).await,
+            Route::DebugRequests => self.debug_requests(head).await,
+            Route::ProcessContinuousQueries => self.process_continuous_queries(head).await,
+            Route::PrometheusWrite => self.prometheus_write(head, body).await,
+            Route::PrometheusRead => self.prometheus_read(head, body).await,
+            Route::Console => self.console_file(head),
+            Route::ConsoleApi => self.console_api(head, body).await,
+            Route::Migration => self.migration(head, body).await,
+            Route::FluxUnsupported => Err(ApiError::forbidden(
+                "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
+            )),
+            Route::V2Unsupported => Err(ApiError::not_found(format!(
+                "{} is not supported: the only InfluxDB 2 endpoint is /api/v2/write",
+                head.parts.uri.path()
+            ))),
+        }
+    }
+
+    fn add_response_headers(&self, head: &Head, reply: &mut Response<ResponseBody>) {
+        let headers = reply.headers_mut();
+        reply::add_common(headers, &head.request_id);
+        if let Some(origin) = head.parts.headers.get(header::ORIGIN) {
+            reply::add_cors(headers, origin);
+        }
+        for (name, value) in &self.extra_headers {
+            headers.insert(name.clone(), value.clone());
+        }
+    }
+}
+
+/// Returns whether the Host header, which HTTP/1.1 requires, is missing.
+fn is_host_missing(parts: &Parts) -> bool {
+    parts.version == http::Version::HTTP_11
+        && parts.uri.authority().is_none()
+        && !parts.headers.contains_key(header::HOST)
+}
+
+/// Returns whether to compress the response.
+fn should_gzip(headers: &HeaderMap, path: &str, reply: &Response<ResponseBody>) -> bool {
+    use tidemark_net::http1::response_length;
+    let accepts = headers
+        .get(header::ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|value| value.contains("gzip"));
+    let compressible = path == "/query"
+        || path == "/metrics"
+        || path == "/debug/vars"
+        || path.starts_with("/api/")
+        || path.starts_with(console::API);
+    accepts
+        && compressible
+        && !reply.headers().contains_key(header::CONTENT_ENCODING)
+        && response_length(reply.body()).is_none_or(|length| length >= GZIP_BYTES_MIN)
+}

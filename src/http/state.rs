@@ -1,0 +1,74 @@
+//! The state that all request handlers of a core share.
+
+use std::rc::Rc;
+
+use http::header::{HeaderName, HeaderValue};
+use tidemark_config::Config;
+use tidemark_net::http1::Connections;
+use tidemark_net::pool::Pool;
+
+use super::access_log::AccessLog;
+use super::reject_watch::RejectWatch;
+use super::request_track::RequestTracker;
+use super::throttle::Throttle;
+use crate::auth::credentials::Credentials;
+use crate::cores::Cores;
+use crate::statement::executor::Executor;
+use crate::write::{WriteBackend, Writer};
+
+/// The services that the HTTP API uses. The server builds them and shares them with the other listeners.
+pub struct HttpDependencies {
+    pub cores: Cores,
+    pub config: Rc<Config>,
+    pub writer: Rc<Writer<WriteBackend>>,
+    pub executor: Executor,
+    pub credentials: Rc<Credentials>,
+    pub connections: Connections,
+    pub bodies: Pool,
+}
+
+/// The HTTP service of one core.
+pub struct Http {
+    pub(super) cores: Cores,
+    pub(super) config: Rc<Config>,
+    pub(super) connections: Connections,
+    /// The memory pool for request bodies and long URLs.
+    pub(super) bodies: Pool,
+    pub(super) access_log: Option<AccessLog>,
+    /// Configured headers that are added to every response.
+    pub(super) extra_headers: Vec<(HeaderName, HeaderValue)>,
+    pub(super) throttle: Throttle,
+    pub(super) credentials: Rc<Credentials>,
+    pub requests: RequestTracker,
+    pub(super) reject_watch: RejectWatch,
+    pub(super) writer: Rc<Writer<WriteBackend>>,
+    pub(super) executor: Executor,
+    /// Wall-clock time of startup, in nanoseconds.
+    pub(super) started_ns: i64,
+}
+
+impl Http {
+    pub fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
+        let HttpDependencies { cores, config, writer, executor, credentials, connections, bodies } =
+            dependencies;
+        let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
+            let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
+            Some((name, HeaderValue::from_str(value).ok()?))
+        });
+        Self {
+            extra_headers: extra_headers.collect(),
+            throttle: Throttle::new(&config.http, cores.count()),
+            requests: RequestTracker::default(),
+            reject_watch: RejectWatch::default(),
+            started_ns: cores.runtime().wall_ns(),
+            cores,
+            config,
+            writer,
+            executor,
+            credentials,
+            connections,
+            bodies,
+            access_log,
+        }
+    }
+}

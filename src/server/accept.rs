@@ -1,0 +1,193 @@
+//! Accepts HTTP connections and balances them across the cores. The other listeners share its stream setup
+//! and its shutdown signal.
+
+use std::cell::Cell;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidemark_net::socket::draining::Draining;
+use tidemark_net::socket::tls::Tls;
+use tidemark_net::socket::uring::{Accepted, SocketListener};
+use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
+use tidemark_runtime::{Priority, Runtime};
+
+use super::services::Services;
+use super::tls::certificates::ActiveCertificates;
+use crate::cores::Cores;
+use crate::http::Http;
+
+/// Interval between idle checks while any connection is active.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time limit for a client's TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay after a failed accept, since the process may be out of file descriptors.
+pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// The shutdown signal for listeners. Dropping it also triggers it.
+pub struct Stop(flume::Sender<()>, flume::Receiver<()>);
+
+impl Stop {
+    /// Waits for shutdown.
+    pub fn wait(&self) -> impl Future<Output = ()> + use<> {
+        let stopped = self.1.clone();
+        async move {
+            let _ = stopped.recv_async().await;
+        }
+    }
+
+    /// Tells all listeners to stop accepting.
+    pub fn trigger(self) {
+        drop(self.0);
+    }
+}
+
+/// Starts accepting HTTP connections. `handed_over` receives those that other cores accepted for this one.
+pub fn start_listening(
+    services: &Services,
+    http: &Rc<Http>,
+    handed_over: flume::Receiver<Accepted>,
+    tcp: Option<OwnedFd>,
+    unix: Option<OwnedFd>,
+    certificates: &ActiveCertificates,
+) -> Result<Stop, String> {
+    let (stop, stopped) = flume::bounded::<()>(0);
+    let runtime = services.cores.runtime().clone();
+    let acceptor = Acceptor {
+        cores: services.cores.clone(),
+        http: Rc::clone(http),
+        certificates: certificates.clone(),
+        connections_max: services.config.http.max_connection_limit,
+    };
+    let tcp = tcp.map(SocketListener::tcp);
+    let unix = unix.map(SocketListener::unix);
+    for listener in [tcp, unix].into_iter().flatten() {
+        let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
+        let (acceptor, stopped) = (acceptor.clone(), stopped.clone());
+        runtime.spawn(Priority::Ingest, async move {
+            let stop = async {
+                let _ = stopped.recv_async().await;
+            };
+            futures_lite::future::or(acceptor.accept(&listener), stop).await;
+        });
+    }
+    runtime.spawn(Priority::Ingest, async move {
+        while let Ok(accepted) = handed_over.recv_async().await {
+            acceptor.serve(accepted);
+        }
+    });
+    let (connections, cores) = (services.connections.clone(), services.cores.clone());
+    runtime.spawn(Priority::Control, async move {
+        let mut idle = 0;
+        loop {
+            match connections.open_count() == idle {
+                true => cores.runtime().housekeeping_tick().await,
+                false => cores.runtime().sleep(IDLE_CHECK_INTERVAL).await,
+            }
+            idle = connections.tick();
+            cores.idle_connections().set(cores.this(), idle as u64);
+        }
+    });
+    Ok(Stop(stop, stopped))
+}
+
+/// Accepts and serves the HTTP connections of one core.
+#[derive(Clone)]
+struct Acceptor {
+    cores: Cores,
+    http: Rc<Http>,
+    certificates: ActiveCertificates,
+    /// The limit on the node's open connections, or 0 for no limit.
+    connections_max: u64,
+}
+
+impl Acceptor {
+    /// Accepts connections forever and assigns each to the core with the fewest active connections.
+    async fn accept(&self, listener: &SocketListener) {
+        let (cores, limit) = (&self.cores, self.connections_max);
+        loop {
+            let accepted = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "accept failed");
+                    cores.runtime().sleep(ACCEPT_RETRY).await;
+                    continue;
+                }
+            };
+            if limit > 0 && cores.connections().sum() >= limit {
+                drop(accepted);
+                continue;
+            }
+            let target = least_loaded(cores);
+            cores.connections().add(target, 1);
+            if target == cores.this() {
+                self.serve(accepted);
+            } else {
+                cores.hand_over(target, accepted);
+            }
+        }
+    }
+
+    /// Serves a connection that is already counted for this core.
+    fn serve(&self, accepted: Accepted) {
+        let (cores, http, tls) = (self.cores.clone(), Rc::clone(&self.http), self.certificates.http());
+        let runtime = cores.runtime().clone();
+        let priority = Rc::new(Cell::new(Priority::Ingest));
+        runtime.spawn_with_dynamic_priority(Rc::clone(&priority), async move {
+            let opened = open(accepted, tls, cores.runtime()).await;
+            match opened {
+                Ok(stream) => http.serve(stream, &priority).await,
+                Err(error) => tracing::debug!(%error, "failed to set up a connection"),
+            }
+            cores.connections().add(cores.this(), -1);
+        });
+    }
+}
+
+fn least_loaded(cores: &Cores) -> usize {
+    let load = |core| {
+        let open = cores.connections().get(core);
+        (open.saturating_sub(cores.idle_connections().get(core)), open)
+    };
+    choose_core(cores.count(), cores.this(), load)
+}
+
+/// Returns the least loaded core, preferring `this` on a tie.
+fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) -> usize {
+    (0..cores).min_by_key(|&core| (load(core), core != this)).unwrap_or(this)
+}
+
+/// Opens the stream of an accepted connection, performing the TLS handshake if configured. Data that the peer
+/// sent stays readable after it closes its socket.
+pub async fn open(
+    accepted: Accepted,
+    tls: Option<Arc<rustls::ServerConfig>>,
+    runtime: &Runtime,
+) -> std::io::Result<BoxStream> {
+    let stream: BoxStream = Box::new(Draining::new(accepted.open()?));
+    match (stream, tls) {
+        // Unix sockets do not use TLS.
+        (stream, Some(config)) if stream.peer() != Peer::Unix => {
+            let handshake = runtime.timeout(HANDSHAKE_TIMEOUT, Tls::accept(stream, config)).await;
+            let timed_out = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
+            handshake.unwrap_or_else(timed_out).map(|stream| Box::new(stream) as BoxStream)
+        }
+        (stream, _) => Ok(stream),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn new_connection_goes_to_core_with_fewest_active() {
+        // Each core's load is (active connections, open connections).
+        let choose = |this, load: [(u64, u64); 2]| super::choose_core(2, this, |core| load[core]);
+        assert_eq!(choose(1, [(0, 3), (1, 1)]), 0);
+        assert_eq!(choose(1, [(2, 2), (1, 9)]), 1);
+        assert_eq!(choose(0, [(1, 3), (1, 2)]), 1, "open connections break ties");
+        assert_eq!((choose(0, [(1, 1), (1, 1)]), choose(1, [(1, 1), (1, 1)])), (0, 1));
+    }
+}

@@ -1,0 +1,23 @@
+//! The messages between the control thread and the cores.
+
+use super::tls::certificates::Certificates;
+
+/// A core's report to the control thread.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    Serving,
+    Finished,
+    Closed,
+    Failed(String),
+}
+
+/// A command from the control thread to a core.
+#[derive(Clone)]
+pub enum ControlCommand {
+    /// Use these certificates for new connections.
+    ReloadCertificates(Certificates),
+    /// Stop accepting requests and finish those in flight.
+    Finish,
+    /// Close the store.
+    Close,
+}

@@ -1,0 +1,165 @@
+//! Lets the other cores call this core's services, for example to list its queries or read its statistics.
+//!
+//! Requests can arrive before the services exist, so each one is registered when it starts. Until then,
+//! requests for it get an empty result.
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+use tidemark_engine::disk::uring::UringDisk;
+use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_query::Reject;
+use tidemark_runtime::LocalFuture;
+
+use super::inputs::ListenerStats;
+use super::process::recent_logs::RecentWarnings;
+use super::services::Services;
+use crate::cluster::{Nodes, Peers};
+use crate::cores::serve::NodeServices;
+use crate::cores::{
+    CoreStats, GapClocks, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
+    StatementStats, TaggedStats,
+};
+use crate::http::Http;
+use crate::service::continuous_query::RunRequest;
+use crate::service::rejects::{RejectBuffer, RejectStore};
+use crate::service::subscriber::Subscriber;
+use crate::stats::history::History;
+
+/// The services that other cores can call on this core. Most are set only after its store is open.
+#[derive(Default)]
+pub struct ServiceRegistry {
+    pub services: OnceCell<Rc<Services>>,
+    pub http: OnceCell<Rc<Http>>,
+    /// The other nodes.
+    pub peers: OnceCell<Peers>,
+    /// Set on core 0 if continuous queries are enabled.
+    pub continuous_queries: OnceCell<flume::Sender<RunRequest>>,
+    pub subscriber: OnceCell<Subscriber>,
+    pub listeners: ListenerStats,
+    /// Used only on core 0.
+    pub history: Rc<History>,
+    /// Rejected lines waiting to be stored. Used only on core 0.
+    pub pending_rejects: Rc<RejectBuffer>,
+    pub rejects: OnceCell<Rc<RejectStore<UringDisk>>>,
+    pub recent: RecentWarnings,
+}
+
+impl ServiceRegistry {
+    /// Updates the peer list from the cluster metadata.
+    pub fn update_peers(&self) {
+        if let (Some(peers), Some(services)) = (self.peers.get(), self.services.get()) {
+            peers.update_membership(NodeId(services.cores.node()), &services.cores.view().current());
+        }
+    }
+}
+
+impl NodeServices for ServiceRegistry {
+    fn fill_stats(&self, stats: &mut CoreStats) {
+        if let Some(services) = self.services.get() {
+            stats.net = services.connections.stats();
+            stats.body_pool_used = services.bodies.used();
+            stats.body_pool_limit = services.bodies.limit();
+            services.writer.backend().add_hint_counters(&mut stats.counters);
+        }
+    }
+
+    fn queries(&self) -> Vec<QueryInfo> {
+        self.services.get().map_or_else(Vec::new, |services| {
+            services.executor.tracker().list(services.cores.runtime().monotonic_ns())
+        })
+    }
+
+    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
+        self.services.get().map_or_else(Vec::new, |services| services.writer.late.exchange(watches))
+    }
+
+    fn run_continuous_queries(
+        &self,
+        database: String,
+        name: String,
+        time: i64,
+    ) -> LocalFuture<Result<(), String>> {
+        let service = self.continuous_queries.get().cloned();
+        Box::pin(async move {
+            let off = || "continuous queries are not running on this node".to_owned();
+            let (done, ran) = flume::bounded(1);
+            let request = RunRequest { database, name, time, done };
+            service.ok_or_else(off)?.send_async(request).await.map_err(|_| off())?;
+            ran.recv_async().await.map_err(|_| off())?
+        })
+    }
+
+    fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.services.get()?.writer.backend().oldest_hints()
+    }
+
+    fn gaps(&self) -> GapClocks {
+        self.services.get().map_or_else(GapClocks::default, |services| services.writer.backend().gaps())
+    }
+
+    fn hint_other_owners(
+        &self,
+        writes: Vec<(ShardRef, Vec<u8>)>,
+    ) -> LocalFuture<tidemark_engine::Result<()>> {
+        let writer = self.services.get().map(|services| Rc::clone(&services.writer));
+        Box::pin(async move {
+            let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
+            writer.backend().hint_other_owners(&writes).await
+        })
+    }
+
+    fn count_senders(&self, begin: bool) -> Vec<SenderCount> {
+        self.http.get().map_or_else(Vec::new, |http| http.requests.count(begin))
+    }
+
+    fn tagged_stats(&self) -> Vec<TaggedStats> {
+        let mut all = self.listeners.statistics();
+        all.extend(self.subscriber.get().into_iter().flat_map(Subscriber::statistics));
+        all.extend(
+            self.services.get().into_iter().flat_map(|services| services.writer.backend().statistics()),
+        );
+        all
+    }
+
+    fn statement_stats(&self) -> Vec<StatementStats> {
+        self.services.get().map_or_else(Vec::new, |services| services.executor.statistics())
+    }
+
+    fn history(&self, since_ms: i64) -> NodeHistory {
+        NodeHistory { samples: self.history.since(since_ms), warnings: self.recent.list() }
+    }
+
+    fn watch_rejects(&self, database: &str) {
+        if let Some(http) = self.http.get() {
+            http.watch_rejects(database);
+        }
+    }
+
+    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
+        self.pending_rejects.add(rejects);
+    }
+
+    fn rejects(&self, database: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
+        let store = self.rejects.get().cloned().zip(self.services.get().cloned());
+        Box::pin(async move {
+            match store {
+                Some((store, services)) => store.list(&database, services.cores.runtime().wall_ns()).await,
+                None => Ok(Vec::new()),
+            }
+        })
+    }
+
+    fn metadata_changed(&self) {
+        self.update_peers();
+        let Some(services) = self.services.get() else { return };
+        services.executor.meta_changed();
+        if let Some(subscriber) = self.subscriber.get() {
+            subscriber.sync_with_metadata(&services.cores.view().current());
+        }
+    }
+
+    fn kill_query(&self, id: u64) -> KillOutcome {
+        self.services.get().map_or(KillOutcome::Unknown, |services| services.executor.tracker().kill(id))
+    }
+}

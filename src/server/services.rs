@@ -1,0 +1,211 @@
+//! Builds the services of one core and starts its background tasks.
+//!
+//! [`Services`] is built as soon as the core's store is open. The HTTP API, the other listeners, continuous
+//! queries and subscriptions all get the writer and the executor from it.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_lite::future::or;
+use tidemark_config::Config;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::model::NodeId;
+use tidemark_meta::MetaStore;
+use tidemark_net::http1::Connections;
+use tidemark_net::pool::Pool;
+use tidemark_net::socket::uring::SocketConnector;
+use tidemark_runtime::Priority;
+
+use crate::auth::credentials::Credentials;
+use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
+use crate::cluster::repair::{anti_entropy, shard_copy};
+use crate::cluster::replication::watermark;
+use crate::cluster::{Nodes, Peers};
+use crate::cores::Cores;
+use crate::http::HttpDependencies;
+use crate::service::continuous_query::{self, RunRequest};
+use crate::service::rejects::{RejectBuffer, RejectStore};
+use crate::service::subscriber::{self, Subscriber};
+use crate::service::{monitor, precreate, retention};
+use crate::statement::executor::Executor;
+use crate::write::replicas::PeerContext;
+use crate::write::{WriteBackend, Writer};
+
+/// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
+const RUN_REQUESTS_MAX: usize = 16;
+
+/// The services that the listeners and background tasks of one core share.
+pub(super) struct Services {
+    pub cores: Cores,
+    pub config: Rc<Config>,
+    pub writer: Rc<Writer<WriteBackend>>,
+    pub executor: Executor,
+    pub credentials: Rc<Credentials>,
+    /// The open HTTP connections, including those of the OpenTSDB listeners.
+    pub connections: Connections,
+    /// The memory pool for request bodies and long URLs.
+    pub bodies: Pool,
+}
+
+impl Services {
+    /// `body_bytes_max` and `query_bytes_max` limit this core's memory for request bodies and queries.
+    pub fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
+        let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.slices)));
+        cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
+        let bodies = Pool::new(body_bytes_max);
+        let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max);
+        let runtime = cores.runtime().clone();
+        let connections = Connections::new(bodies.clone(), move || runtime.monotonic_ms());
+        Self { cores, config, writer, executor, credentials: Rc::default(), connections, bodies }
+    }
+
+    pub fn http_dependencies(&self) -> HttpDependencies {
+        HttpDependencies {
+            cores: self.cores.clone(),
+            config: Rc::clone(&self.config),
+            writer: Rc::clone(&self.writer),
+            executor: self.executor.clone(),
+            credentials: Rc::clone(&self.credentials),
+            connections: self.connections.clone(),
+            bodies: self.bodies.clone(),
+        }
+    }
+
+    /// Opens the store of rejected lines. On failure, the node runs without it.
+    pub async fn open_rejects<D: Disk>(
+        &self,
+        disk: D,
+        pending: Rc<RejectBuffer>,
+    ) -> Option<Rc<RejectStore<D>>> {
+        let runtime = self.cores.runtime();
+        match RejectStore::open(disk, pending, self.cores.view().clone()).await.map(Rc::new) {
+            Ok(rejects) => {
+                runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
+                Some(rejects)
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to open the store of rejected lines; not recording them");
+                None
+            }
+        }
+    }
+
+    /// Starts forwarding this core's writes to subscriptions. Returns `None` if they are disabled.
+    pub fn start_subscriber(&self, tls: Option<Arc<rustls::ClientConfig>>) -> Option<Subscriber> {
+        let section = &self.config.subscriber;
+        if !section.enabled {
+            return None;
+        }
+        let share = |total: u64| (total as usize).div_ceil(self.cores.count()).max(1);
+        let settings = subscriber::Settings {
+            timeout: section.http_timeout.std(),
+            concurrency: share(section.write_concurrency),
+            queue_capacity: share(section.write_buffer_size),
+            connector: Rc::new(SocketConnector),
+            tls,
+        };
+        let subscriber = Subscriber::new(self.cores.clone(), Rc::clone(&self.writer), settings);
+        subscriber.sync_with_metadata(&self.cores.view().current());
+        Some(subscriber)
+    }
+
+    /// Runs continuous queries while this node is the leader, so that each interval is computed once.
+    /// Returns the queue for manual runs, or `None` if continuous queries are disabled.
+    pub fn start_continuous_queries(&self, meta: MetaStore) -> Option<flume::Sender<RunRequest>> {
+        let config = &self.config;
+        let section = &config.continuous_queries;
+        if !section.enabled {
+            return None;
+        }
+        let statistics = section.query_stats_enabled && config.monitor.store_enabled;
+        let settings = continuous_query::Settings {
+            run_interval: section.run_interval.std(),
+            log_enabled: section.log_enabled,
+            statistics_database: statistics.then(|| config.monitor.store_database.clone()),
+        };
+        let (sender, requests) = flume::bounded(RUN_REQUESTS_MAX);
+        let (this, runtime) = (NodeId(self.cores.node()), self.cores.runtime().clone());
+        let wait_for_leadership = move |is_leader: bool| {
+            let (meta, runtime) = (meta.clone(), runtime.clone());
+            async move {
+                while (meta.leader_node(this) == Some(this)) != is_leader {
+                    runtime.housekeeping_tick().await;
+                }
+            }
+        };
+        let (cores, executor, writer) = (self.cores.clone(), self.executor.clone(), Rc::clone(&self.writer));
+        self.cores.runtime().spawn(Priority::Control, async move {
+            loop {
+                or(wait_for_leadership(true), continuous_query::reject_requests(requests.clone())).await;
+                let (cores, executor, writer) = (cores.clone(), executor.clone(), Rc::clone(&writer));
+                // Progress is stored in the cluster metadata, so a new leader can resume.
+                let service = continuous_query::Service::new(cores, executor, writer, settings.clone());
+                or(wait_for_leadership(false), service.run(requests.clone())).await;
+            }
+        });
+        Some(sender)
+    }
+
+    /// Starts retention enforcement, shard precreation and self-monitoring. They run on core 0 until it stops.
+    pub fn start_periodic_tasks(&self) {
+        let (cores, config) = (&self.cores, &self.config);
+        let runtime = cores.runtime();
+        if config.retention.enabled {
+            runtime.spawn(
+                Priority::Control,
+                retention::run(cores.clone(), config.retention.check_interval.std()),
+            );
+        }
+        if config.shard_precreation.enabled {
+            let precreation = &config.shard_precreation;
+            let (interval, advance) = (precreation.check_interval.std(), precreation.advance_period.std());
+            let owners = self.writer.backend().clone();
+            runtime.spawn(
+                Priority::Control,
+                precreate::run(cores.clone(), owners, interval, advance, config.engine.slices),
+            );
+        }
+        if config.monitor.store_enabled {
+            let stored = monitor::run(cores.clone(), Rc::clone(&self.writer), Rc::clone(config));
+            runtime.spawn(Priority::Control, stored);
+        }
+    }
+}
+
+/// Connects this core's write and query paths to the cluster. `meta` is set only on core 0.
+pub async fn attach_to_cluster<D: Disk>(
+    cores: &Cores,
+    executor: &Executor,
+    owners: &WriteBackend,
+    config: &Config,
+    peers: Peers,
+    hints_disk: D,
+    meta: Option<MetaStore>,
+) -> tidemark_engine::Result<HintQueues<D>> {
+    let nodes: Rc<dyn Nodes> = Rc::new(peers);
+    let (write_timeout, hinted_handoff) = (config.coordinator.write_timeout.std(), &config.hinted_handoff);
+    let limits = HintLimits::per_core(hinted_handoff, write_timeout, cores.count());
+    let hints = HintQueues::open(hints_disk, HintContext::new(cores, Rc::clone(&nodes)), limits).await?;
+    executor.join(Rc::clone(&nodes));
+    owners.join(PeerContext {
+        nodes: Rc::clone(&nodes),
+        hints: Rc::new(hints.clone()),
+        runtime: cores.runtime().clone(),
+        write_timeout,
+        send_credits: RefCell::default(),
+    });
+    if let Some(meta) = meta {
+        let (unreachable, copy_nodes) = (owners.clone(), Rc::clone(&nodes));
+        let unreachable = move || unreachable.unreachable_nodes();
+        let copies =
+            shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());
+        cores.runtime().spawn(Priority::Control, copies);
+        cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
+        cores
+            .runtime()
+            .spawn(Priority::Control, watermark::run(cores.clone(), nodes, meta, hints.gap_recorder()));
+        executor.meta_changed();
+    }
+    Ok(hints)
+}

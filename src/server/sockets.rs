@@ -1,0 +1,53 @@
+//! Binds the client sockets on the control thread, before the cores start.
+
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+
+use tidemark_config::{Config, socket_address};
+use tidemark_net::socket::uring;
+
+use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
+use super::{bootstrap, inputs};
+
+/// A core's sockets, bound but not yet listening.
+#[derive(Default)]
+pub struct Sockets {
+    pub http: Option<OwnedFd>,
+    pub unix: Option<OwnedFd>,
+    /// The RPC socket.
+    pub nodes: Option<OwnedFd>,
+    pub inputs: inputs::InputSockets,
+}
+
+/// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
+pub fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
+    let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
+    let mut bound = None;
+    if config.http.enabled {
+        let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
+        let listen_error = |error| format!("cannot listen on {requested}: {error}");
+        wait_until_free(uring::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
+        let mut address = requested;
+        for core in &mut sockets {
+            let socket = uring::bind_tcp(address).map_err(listen_error)?;
+            // With port 0, the other cores reuse the port assigned to the first socket.
+            address = uring::local_address(&socket).map_err(listen_error)?;
+            core.http = Some(socket);
+        }
+        bound = Some(address);
+    }
+    if config.http.unix_socket_enabled {
+        let path = &config.http.bind_socket;
+        let mode = u32::from_str_radix(config.http.unix_socket_permissions.trim_start_matches("0o"), 8);
+        let group = bootstrap::resources::group_id(&config.http.unix_socket_group)?;
+        let mode = mode.unwrap_or(0o777);
+        let bind = |path| uring::bind_unix(path, mode, group);
+        let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
+        // Core 0 accepts connections and distributes them to the other cores.
+        sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
+    }
+    for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
+        core.inputs = inputs;
+    }
+    Ok((sockets, bound))
+}
