@@ -1,6 +1,8 @@
-//! The Tidemark server, built on the `engine` and `net` crates.
+//! The Tidemark server. It combines the storage engine, the metadata store and the query engine, which are
+//! separate crates, into a clustered database with InfluxDB's APIs.
 //!
-//! Modules are listed by layer, lowest first. A module may import only from lower layers.
+//! Modules are listed by layer, lowest first. A module may import only from lower layers, so modules of the
+//! same layer do not use each other. `tests/tidy/layers.rs` enforces this.
 
 // These macros panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -9,15 +11,30 @@
 pub const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
 pub const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
+// The errors that clients receive.
+pub mod error;
+
+// Messaging between the cores of a node.
+pub mod cores;
+
+// Users and privileges, communication between nodes, and statistics.
 pub mod auth;
 pub mod cluster;
-pub mod cores;
-pub mod error;
+pub mod stats;
+
+// The read and write coordinators.
+pub mod read;
+pub mod write;
+
+// Statement execution.
+pub mod statement;
+
+// Background services, such as retention and continuous queries.
+pub mod service;
+
+// Client protocols.
 pub mod http;
 pub mod input;
-pub mod read;
+
+// Startup, shutdown and the wiring of all other modules.
 pub mod server;
-pub mod service;
-pub mod statement;
-pub mod stats;
-pub mod write;

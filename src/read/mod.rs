@@ -10,6 +10,13 @@
 //!
 //! A node that was down reads even its own shards from other replicas until it has caught up. If a node may
 //! not know of all shards and deletes, its results carry a warning.
+//!
+//! [`FanOut`] is the query engine's [`DataSource`]. [`replica_selection`] chooses the replica of each shard,
+//! [`remote`] sends it the [`messages`], and `remote_service` responds on that node. [`tracker`] lists and
+//! limits the running queries.
+//!
+//! This module must not know how queries are planned or their results encoded, and does not use the write
+//! path.
 
 pub mod core_pruning;
 pub mod messages;
