@@ -58,7 +58,7 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
 fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed_ns: u64) -> String {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { one_line(text) };
     let user = match head.parameters.get("u") {
-        "" => super::auth::basic_user(&head.parts.headers).unwrap_or_default(),
+        "" => super::credentials::basic_user(&head.parts.headers).unwrap_or_default(),
         user => user.to_owned(),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");

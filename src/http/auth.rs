@@ -5,12 +5,11 @@
 
 use std::rc::Rc;
 
-use http::HeaderMap;
-use http::header::AUTHORIZATION;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
 use tidemark_meta::UserInfo;
 
+use super::credentials::{RequestCredentials, request_credentials};
 use super::origin::is_forwarded;
 use super::{Head, Http, Parameters};
 use crate::auth::credentials::AuthError;
@@ -18,14 +17,6 @@ use crate::error::ApiError;
 
 /// Minimum length of the bearer token secret. HS256 requires it, because shorter secrets can be guessed.
 const SECRET_BYTES_MIN: usize = 32;
-
-/// The credentials supplied with a request.
-#[derive(Debug, PartialEq, Eq)]
-enum RequestCredentials {
-    Missing,
-    Password { user: String, password: String },
-    Bearer(String),
-}
 
 #[derive(Deserialize)]
 struct Claims {
@@ -139,95 +130,5 @@ impl Http {
             Some(serde_json::Value::String(_)) => Err("token must contain a username".to_owned()),
             Some(_) => Err("username in token must be a string".to_owned()),
         }
-    }
-}
-
-/// Extracts credentials in InfluxDB's order: parameters first, then the header.
-fn request_credentials(head: &Head, parameters: &Parameters) -> RequestCredentials {
-    let (user, password) = (parameters.get("u"), parameters.get("p"));
-    if !user.is_empty() && !password.is_empty() {
-        return RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() };
-    }
-    from_header(&head.parts.headers)
-}
-
-/// Returns the scheme and the credentials of the `Authorization` header. They may be any UTF-8 text.
-pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
-    let value = std::str::from_utf8(headers.get(AUTHORIZATION)?.as_bytes()).ok()?;
-    Some(value.split_once(' ').unwrap_or((value, "")))
-}
-
-fn from_header(headers: &HeaderMap) -> RequestCredentials {
-    let Some((scheme, rest)) = authorization(headers) else { return RequestCredentials::Missing };
-    let pair = match scheme.to_ascii_lowercase().as_str() {
-        "bearer" => return RequestCredentials::Bearer(rest.trim().to_owned()),
-        "token" => Some(rest.to_owned()),
-        "basic" => decode_base64(rest.trim()).and_then(|bytes| String::from_utf8(bytes).ok()),
-        _ => None,
-    };
-    match pair.as_deref().and_then(|pair| pair.split_once(':')) {
-        Some((user, password)) => {
-            RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() }
-        }
-        None => RequestCredentials::Missing,
-    }
-}
-
-/// Returns the username in a Basic or Token header, for logging.
-pub(crate) fn basic_user(headers: &HeaderMap) -> Option<String> {
-    match from_header(headers) {
-        RequestCredentials::Password { user, .. } => Some(user),
-        _ => None,
-    }
-}
-
-/// Decodes standard base64, with or without padding.
-fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len() / 4 * 3);
-    let (mut bits, mut count) = (0u32, 0);
-    for byte in text.trim_end_matches('=').bytes() {
-        let value = match byte {
-            b'A'..=b'Z' => byte - b'A',
-            b'a'..=b'z' => byte - b'a' + 26,
-            b'0'..=b'9' => byte - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(value);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            out.push((bits >> count) as u8);
-        }
-    }
-    Some(out)
-}
-
-#[cfg(test)]
-mod tests {
-    use http::HeaderValue;
-
-    use super::*;
-
-    fn check(header: &str, want: RequestCredentials) {
-        let mut headers = HeaderMap::new();
-        headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
-        assert_eq!(from_header(&headers), want, "{header}");
-    }
-
-    #[test]
-    fn credentials_are_parsed_for_each_scheme() {
-        let password = |user: &str, password: &str| RequestCredentials::Password {
-            user: user.into(),
-            password: password.into(),
-        };
-        check("Basic dXNlcjpwYTpzcw==", password("user", "pa:ss"));
-        check("basic dTo=", password("u", ""));
-        check("Token me:secret", password("me", "secret"));
-        check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi".into()));
-        check("Basic ###", RequestCredentials::Missing);
-        check("Digest x", RequestCredentials::Missing);
-        check("Token me", RequestCredentials::Missing);
     }
 }

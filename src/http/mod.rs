@@ -10,6 +10,7 @@ mod access_log;
 pub mod auth;
 mod console;
 mod continuous_query;
+mod credentials;
 mod debug;
 mod head;
 mod origin;

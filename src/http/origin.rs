@@ -7,7 +7,7 @@ use http::{HeaderMap, Method};
 use tidemark_influxql::Statement;
 use tidemark_meta::UserInfo;
 
-use super::auth::authorization;
+use super::credentials::authorization;
 use super::parameters::Safeguard;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;

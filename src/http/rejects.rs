@@ -5,7 +5,7 @@
 
 use tidemark_runtime::Priority;
 
-use super::{Head, Http, auth};
+use super::{Head, Http, credentials};
 use crate::cores::CoreRequest;
 use crate::write::rejects::is_rejection;
 use crate::write::{Senders, WriteError, WriteRequest, Written};
@@ -44,7 +44,7 @@ impl Http {
 /// Returns the client's address and its username, if given.
 pub(crate) fn senders(head: &Head) -> Senders {
     match head.parameters.get("u") {
-        "" => Senders::single(&auth::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
+        "" => Senders::single(&credentials::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
         user => Senders::single(user, head.peer),
     }
 }

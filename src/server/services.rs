@@ -147,7 +147,7 @@ impl Services {
         Some(sender)
     }
 
-    /// Starts retention enforcement, shard precreation and self-monitoring. They run on core 0 until it stops.
+    /// Starts retention enforcement, shard precreation and self-monitoring. Called only on core 0.
     pub fn start_periodic_tasks(&self) {
         let (cores, config) = (&self.cores, &self.config);
         let runtime = cores.runtime();
