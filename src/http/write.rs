@@ -121,7 +121,8 @@ impl Http {
         let body = self.read_body(head, body).await?;
         if self.config.http.write_tracing {
             let text = String::from_utf8_lossy(&body[..body.len().min(TRACED_BYTES_MAX)]);
-            tracing::info!(database = target.database, bytes = body.len(), body = %text, "write body received");
+            let (database, bytes) = (target.database, body.len());
+            tracing::info!(database, bytes, body = %text, "write body received");
         }
         counters::add(&counters.write_request_bytes, body.len() as u64);
         let request = self.write_request(&target, consistency, head);

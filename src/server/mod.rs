@@ -277,7 +277,7 @@ impl Node<'_> {
     ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, String> {
         let (config, cores) = (self.config, self.resources.cores);
         let subscriber_tls = tls::for_subscriber(config)?;
-        let (wals, hints_folder) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
+        let (wals, hints_path) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let parts = MeshEndpoint::create_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
         let core_mains = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
@@ -295,7 +295,7 @@ impl Node<'_> {
                 setup,
                 data_dir: self.dirs.data.clone(),
                 meta_dir: self.dirs.meta.clone(),
-                hints_dir: hints_folder.clone(),
+                hints_dir: hints_path.clone(),
                 body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
                 sockets,
                 certificates: common.certificates.clone(),

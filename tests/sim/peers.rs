@@ -277,7 +277,8 @@ const QUERIES: [&str; 24] = [
     "SELECT distinct(n) FROM m",
     "SELECT top(v, 5) FROM m",
     "SELECT derivative(mean(v), 1h) FROM m WHERE time >= 0 AND time < 480h GROUP BY time(30h)",
-    "SELECT count(v) FROM (SELECT max(v) AS v FROM m WHERE time >= 0 AND time < 480h GROUP BY time(20h), host)",
+    "SELECT count(v) FROM (SELECT max(v) AS v FROM m WHERE time >= 0 AND time < 480h \
+     GROUP BY time(20h), host)",
     "SELECT last(v) FROM m WHERE host = 'h7'",
     "SHOW MEASUREMENTS",
     "SHOW SERIES",

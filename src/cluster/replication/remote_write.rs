@@ -12,8 +12,8 @@
 //!                 response   u8 0 if the gaps are durable, otherwise empty
 //! ```
 //!
-//! Batches are specified in `docs/internals/formats/batch.md`. The coordinator has already validated them, so a replica
-//! stores each one in full. Other values use the standard encoding ([`binary`]).
+//! Batches are specified in `docs/internals/formats/batch.md`. The coordinator has already validated them, so
+//! a replica stores each one in full. Other values use the standard encoding ([`binary`]).
 //!
 //! The epoch is the shard's ownership epoch as the sender knows it. A replica that knows a newer epoch
 //! returns it. A replica whose metadata is older than the epoch waits briefly to catch up.
@@ -361,7 +361,9 @@ mod tests {
             bytes in prop::collection::vec(any::<u8>(), 0..100),
             count in 0usize..9,
         ) {
-            let _ = (decode_write_results(&bytes, count), decode_fields_response(&bytes), decode_batches(&bytes).is_ok());
+            let _ = decode_write_results(&bytes, count);
+            let _ = decode_fields_response(&bytes);
+            let _ = decode_batches(&bytes);
         }
     }
 }

@@ -419,8 +419,8 @@ mod tests {
                 matcher(MatcherKind::Matches, "instance", "a|b"),
             ])
             .expect("a statement"),
-            "SELECT value::float FROM db..up WHERE job::tag != 'x' AND instance::tag =~ /^(?:a|b)$/ AND time >= \
-             '1970-01-01T00:00:01Z' AND time <= '1970-01-01T00:00:02Z' GROUP BY *"
+            "SELECT value::float FROM db..up WHERE job::tag != 'x' AND instance::tag =~ /^(?:a|b)$/ AND \
+             time >= '1970-01-01T00:00:01Z' AND time <= '1970-01-01T00:00:02Z' GROUP BY *"
         );
         assert!(text(vec![matcher(MatcherKind::Matches, "a", "(")]).is_err());
     }
