@@ -140,9 +140,8 @@ impl Reservation {
 
     /// Reserves `bytes` more. On `Error::Full` the reservation is unchanged.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
-        let more = self.pool.reserve(bytes)?;
-        self.bytes += more.bytes;
-        std::mem::forget(more);
+        let mut more = self.pool.reserve(bytes)?;
+        self.bytes += std::mem::take(&mut more.bytes);
         Ok(())
     }
 
@@ -226,5 +225,14 @@ mod tests {
         assert_eq!(pool.free(), 10);
         drop(held);
         assert_eq!((pool.used(), pool.peak_and_rejections()), (0, (100, 2)));
+    }
+
+    #[test]
+    fn grown_reservation_releases_its_pool_handle() {
+        let pool = Pool::new("write pool", 100);
+        let mut held = pool.reserve(10).expect("pool has capacity");
+        held.grow(10).expect("pool has capacity");
+        drop(held);
+        assert_eq!(Rc::strong_count(&pool.0), 1);
     }
 }
