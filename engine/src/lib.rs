@@ -1,7 +1,23 @@
 //! The storage engine of one core: WAL, cache, TSM files, compaction and scans.
 //!
-//! Suggested reading order: [`model`] (points and batches), [`disk`] (the I/O abstraction), [`codec`],
-//! [`journal`], [`wal`], [`cache`], [`tsm`], [`index`], [`compact`], [`scan`], [`shard`], [`store`].
+//! [`store::Store`] is the entry point. In reading order:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`model`] | series keys, batches, columns and versions |
+//! | [`disk`] | the file I/O traits, with production and simulated implementations |
+//! | [`codec`] | column encodings |
+//! | [`journal`], [`wal`] | a segmented log of records, and the write-ahead log built on it |
+//! | [`index`] | active series, field types and tag filters |
+//! | [`cache`] | rows that are not yet in files |
+//! | [`tsm`] | the immutable file format, with its writer and reader |
+//! | [`compact`] | snapshots, compactions, manifests and tombstones |
+//! | [`scan`] | reads, filters and aggregates rows from caches and files |
+//! | [`shard`] | one shard's cache and files |
+//! | [`store`] | a core's shards, their shared WAL and the background work |
+//!
+//! They share [`task`] (cooperative yielding and synchronization), [`pool`] (memory accounting),
+//! [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
 //!
 //! This crate must not know about task spawning, clocks, sockets, query text or other cores. Callers pass in
 //! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait

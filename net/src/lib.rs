@@ -1,8 +1,16 @@
-//! Networking for Tidemark.
+//! The networking of one core: sockets, HTTP/1.1 and the RPC transport between nodes.
 //!
-//! In reading order: [`socket`] (stream and listener traits, with production and simulated implementations),
-//! [`pool`] (per-core memory for request bodies), [`http1`] (HTTP/1.1 over any stream), [`mux`] (the I/O-free
-//! state machine that multiplexes RPCs over one connection) and [`rpc`] (which drives it over any stream).
+//! In reading order:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`socket`] | stream and listener traits with production and simulated implementations, TLS and UDP |
+//! | [`pool`] | per-core memory for requests |
+//! | [`http1`] | an HTTP/1.1 server and a minimal client over any stream |
+//! | [`mux`] | the I/O-free state machine that multiplexes RPCs over one connection |
+//! | [`rpc`] | the client and server that drive [`mux`] over any stream |
+//!
+//! They share [`limits`], [`stats`] and [`error`].
 //!
 //! This crate knows nothing about points, series, shards, tasks or clocks. The caller supplies the time and
 //! spawns tasks.
