@@ -1,0 +1,89 @@
+//! Encodes and decodes a column of any type by dispatching to the codec for that type.
+
+use super::{DecodeError, FloatHint, SmallBuf, Values, boolean, cold, float, integer, string};
+use crate::model::{ColumnData, FieldType, StringColumn};
+
+/// The trade-off between decoding speed and size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Temperature {
+    /// Encodings that decode at memory speed.
+    #[default]
+    Hot,
+    /// Uses pco, which decodes several times more slowly, for columns where it is smaller.
+    Cold,
+}
+
+/// Appends an encoded column to `out`.
+pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut FloatHint, out: &mut Vec<u8>) {
+    let start = out.len();
+    match values {
+        Values::Float(values) => float::encode(values, hint, out),
+        Values::Integer(values) => integer::encode(values, out),
+        Values::Unsigned(values) => {
+            let signed: SmallBuf<i64> = values.iter().map(|&value| value as i64).collect();
+            integer::encode(&signed, out);
+        }
+        Values::Boolean(values) => boolean::encode(values, out),
+        Values::String(values) => string::encode(values, out),
+    }
+    if temperature == Temperature::Cold {
+        cold::replace_if_smaller(values, start, out);
+    }
+}
+
+/// Decodes `count` values. Fails unless `bytes` contains exactly that many.
+pub fn decode_column(field_type: FieldType, bytes: &[u8], count: usize) -> Result<ColumnData, DecodeError> {
+    if bytes.first() == Some(&cold::PCO) {
+        return cold::decode(field_type, bytes, count);
+    }
+    let mut data = match field_type {
+        FieldType::Float => ColumnData::Float(Vec::with_capacity(count)),
+        FieldType::Integer => ColumnData::Integer(Vec::with_capacity(count)),
+        FieldType::Boolean => ColumnData::Boolean(Vec::with_capacity(count)),
+        FieldType::String => ColumnData::String(StringColumn::default()),
+        FieldType::Unsigned => {
+            let mut values = Vec::with_capacity(count);
+            integer::decode(bytes, count, &mut values)?;
+            // `collect` reuses the allocation.
+            return Ok(ColumnData::Unsigned(values.into_iter().map(|value| value as u64).collect()));
+        }
+    };
+    append_column(bytes, count, field_type, &mut data)?;
+    Ok(data)
+}
+
+/// Decodes `count` values and appends them to `data`, which must have type `field_type`. Fails unless `bytes`
+/// contains exactly that many.
+pub fn append_column(
+    bytes: &[u8],
+    count: usize,
+    field_type: FieldType,
+    data: &mut ColumnData,
+) -> Result<(), DecodeError> {
+    if bytes.first() == Some(&cold::PCO) {
+        return append(data, cold::decode(field_type, bytes, count)?);
+    }
+    match (data, field_type) {
+        (ColumnData::Float(values), FieldType::Float) => float::decode(bytes, count, values),
+        (ColumnData::Integer(values), FieldType::Integer) => integer::decode(bytes, count, values),
+        (ColumnData::Boolean(values), FieldType::Boolean) => boolean::decode(bytes, count, values),
+        (ColumnData::String(values), FieldType::String) => string::decode(bytes, count, values),
+        (ColumnData::Unsigned(values), FieldType::Unsigned) => {
+            let mut signed = Vec::with_capacity(count);
+            integer::decode(bytes, count, &mut signed)?;
+            values.extend(signed.into_iter().map(|value| value as u64));
+            Ok(())
+        }
+        _ => Err(DecodeError("column: type mismatch")),
+    }
+}
+
+fn append(data: &mut ColumnData, more: ColumnData) -> Result<(), DecodeError> {
+    match (data, more) {
+        (ColumnData::Float(values), ColumnData::Float(more)) => values.extend(more),
+        (ColumnData::Integer(values), ColumnData::Integer(more)) => values.extend(more),
+        (ColumnData::Unsigned(values), ColumnData::Unsigned(more)) => values.extend(more),
+        _ => return Err(DecodeError("column: type mismatch")),
+    }
+    Ok(())
+}
