@@ -6,8 +6,9 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use super::Store;
+use super::state::compaction::RunningCompaction;
 use super::versions::version_floor;
-use super::{Step, Store};
 use crate::codec::Temperature;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::Merge;
@@ -34,18 +35,13 @@ const SPARSE_ROWS: u64 = 512;
 /// Multiplies the snapshot threshold when the caches are sparse.
 const SPARSE_FACTOR: u64 = 4;
 
-/// A compaction in progress.
-pub(super) struct RunningCompaction<D: Disk> {
-    pub shard: Rc<Shard<D>>,
-    pub merge: Merge<D>,
-    /// Total size of the input files.
-    pub bytes_total: u64,
-    /// IDs of the input files.
-    inputs: Vec<u64>,
-    id: u64,
-    level: u8,
-    /// The range of row versions that the output omits.
-    omitted_versions: Range<Version>,
+/// Specifies when to run the next background step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// There is more to do now.
+    More,
+    /// There is nothing to do before this time, unless [`Store::background_wanted`] returns.
+    IdleUntil(u64),
 }
 
 impl<D: Disk> Store<D> {

@@ -9,11 +9,11 @@
 //! If the WAL contains deletes or entries for other cores, startup applies all of it before serving any
 //! request.
 
-use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use futures_lite::future::yield_now;
 
+use super::state::backlog::{DeferredWrite, UnflushedEntries};
 use super::{Placement, ShardWrite, Store};
 use crate::cache::InsertCounts;
 use crate::disk::Disk;
@@ -24,69 +24,6 @@ use crate::wal::{WalReplay, dir};
 
 /// Deferred writes may use the write pool's size divided by this.
 const POOL_DIVISOR: u64 = 4;
-
-/// Summarizes the entries in this core's WAL that are not yet in TSM files.
-#[derive(Debug, Default)]
-pub(super) struct UnflushedEntries {
-    /// The first and last sequence numbers that have such an entry.
-    sequences: Option<RangeInclusive<u64>>,
-    /// Number of records read from the start of `sequences` onward. `records` counts only those within
-    /// `sequences`.
-    records_since_first: u64,
-    records: u64,
-    bytes: u64,
-    /// True if any of the entries is not a write.
-    pub has_non_writes: bool,
-}
-
-/// A durable write that is waiting to be applied to the cache.
-struct DeferredWrite {
-    write: ShardWrite,
-    sequence: u64,
-}
-
-#[derive(Default)]
-pub(super) struct Backlog {
-    unflushed: UnflushedEntries,
-    /// True until the backlog has been drained.
-    is_pending: bool,
-    waiting: VecDeque<DeferredWrite>,
-    waiting_bytes: u64,
-    /// The error that prevented the WAL entries from being applied.
-    failed: Option<Error>,
-}
-
-impl UnflushedEntries {
-    /// Counts a record. Call this before adding the record's entries.
-    pub fn begin_record(&mut self) {
-        self.records_since_first += u64::from(self.sequences.is_some());
-    }
-
-    /// Adds an entry of `bytes` bytes.
-    pub fn add_entry(&mut self, sequence: u64, bytes: usize) {
-        let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
-        self.sequences = Some(first..=sequence);
-        self.records_since_first = self.records_since_first.max(1);
-        self.records = self.records_since_first;
-        self.bytes += bytes as u64;
-    }
-
-    fn remove_entry(&mut self, bytes: usize) {
-        self.bytes = self.bytes.saturating_sub(bytes as u64);
-    }
-}
-
-impl Backlog {
-    /// Returns whether any entries or writes are waiting to be applied.
-    pub fn is_pending(&self) -> bool {
-        self.is_pending
-    }
-
-    /// Returns the bytes waiting to be applied, both in the WAL and in memory.
-    pub fn bytes(&self) -> u64 {
-        self.unflushed.bytes + self.waiting_bytes
-    }
-}
 
 impl<D: Disk> Store<D> {
     /// Defers the unflushed entries until [`drain_backlog`](Self::drain_backlog) is called.

@@ -1,11 +1,12 @@
 //! The store's write path. Writes are type-checked and queued. The commit loop appends all queued writes to
 //! the WAL as one record, applies them to the caches, and wakes the callers.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
+use super::state::commit::{Completion, Pending, Work};
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
@@ -13,8 +14,6 @@ use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
 use crate::model::{ShardId, ShardRef, Version};
 use crate::pool::Reservation;
-use crate::task::notify::Signal;
-use crate::wal::Entry;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
 const CACHE_ROW_BYTES: usize = 32;
@@ -39,57 +38,6 @@ impl<'a> CapacityWaiter<'a> {
 impl Drop for CapacityWaiter<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
-    }
-}
-
-/// A write or delete queued for the commit loop.
-pub(super) struct Pending {
-    work: Work,
-    bytes: usize,
-    /// Write pool capacity, released once the rows are charged to a cache.
-    reservation: Option<Reservation>,
-    completion: Rc<Completion>,
-}
-
-enum Work {
-    Write { writes: Vec<ShardWrite> },
-    Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
-}
-
-impl Pending {
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes as u64
-    }
-}
-
-#[derive(Default)]
-struct Completion {
-    result: RefCell<Option<Result<()>>>,
-    done: Signal,
-}
-
-impl Completion {
-    fn complete(&self, result: Result<()>) {
-        *self.result.borrow_mut() = Some(result);
-        self.done.raise();
-    }
-}
-
-impl Work {
-    /// Appends the WAL entries for this work to `entries`.
-    fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
-        match self {
-            Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
-                shard: write.shard,
-                group: write.group,
-                batch: write.batch.as_bytes(),
-            })),
-            Self::Delete { shards, body, .. } => entries.extend(shards.iter().map(|shard| Entry::Delete {
-                shard: shard.shard,
-                group: shard.group,
-                body,
-            })),
-        }
     }
 }
 

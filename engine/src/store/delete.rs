@@ -29,7 +29,7 @@ use crate::limits::SORT_RUN_MAX;
 use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
-use crate::task::join::join_all;
+use crate::task::join_all;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use super::Store;
 use super::background::manifest_entry;
+use super::state::export::Export;
 use crate::codec::Temperature;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::Manifest;
@@ -29,16 +30,6 @@ const TEMPORARY_EXPORTS_MAX: usize = 4;
 
 /// Bytes to process in one step when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// Pins the files of one export. Files that a compaction has replaced are removed only after they are
-/// unpinned.
-pub(super) struct Export<D: Disk> {
-    shard: ShardId,
-    /// True if the files were created for this export.
-    is_temporary: bool,
-    files: Rc<Vec<Rc<ShardFile<D>>>>,
-    until_ns: u64,
-}
 
 impl<D: Disk> Store<D> {
     /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.

@@ -6,10 +6,10 @@
 //!    [`RETRY_NS`].
 //! 3. The next startup removes anything that remains at shutdown (sweep.rs, shard/directory.rs).
 
-use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::Store;
+use super::state::removal::RemovalNotice;
 use crate::disk::{Disk, RemovalOutcome};
 use crate::error::{Error, Result};
 use crate::model::ShardRef;
@@ -20,35 +20,6 @@ const RETRY_NS: u64 = 10 * 1_000_000_000;
 const REPORT_NS: u64 = 3600 * 1_000_000_000;
 /// Maximum number of unread notices. Further notices are dropped.
 const NOTICES_MAX: usize = 100;
-
-/// Describes files that remain on disk and should be reported to the operator.
-#[derive(Debug, Clone, PartialEq)]
-pub enum RemovalNotice {
-    /// A removal failed and will be retried.
-    Failed(Error),
-    /// The directory of a dropped shard holds files that the engine did not create.
-    ForeignFiles { directory: String },
-    /// A file was renamed to this path because its shard has no manifest.
-    Orphan { path: String },
-}
-
-/// A store's pending removals.
-pub(super) struct Removals<D: Disk> {
-    /// Dropped shards whose directories still exist.
-    shards: RefCell<Vec<Rc<Shard<D>>>>,
-    /// When to try again after a failure.
-    retry_ns: Cell<Option<u64>>,
-    /// When the next failure may be reported.
-    report_ns: Cell<u64>,
-    notices: RefCell<Vec<RemovalNotice>>,
-}
-
-impl<D: Disk> Default for Removals<D> {
-    fn default() -> Self {
-        let (shards, retry_ns, report_ns, notices) = Default::default();
-        Self { shards, retry_ns, report_ns, notices }
-    }
-}
 
 impl<D: Disk> Store<D> {
     /// Drops a shard with all its data. Its files are removed now, or later if they are in use or the removal

@@ -8,8 +8,9 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
-use super::backlog::UnflushedEntries;
-use super::{EntryKind, ForeignEntry, Placement, RemovalNotice, ReplayedWal, Store};
+use super::state::backlog::UnflushedEntries;
+use super::state::replay::OrphanWal;
+use super::{Placement, RemovalNotice, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -17,12 +18,34 @@ use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef};
-use crate::task::join::join_all;
+use crate::task::join_all;
 use crate::wal::{Entry, WalReplay};
 
 /// Number of directories to read concurrently. Each takes several disk round trips, and a node may have
 /// thousands. Opening a manifest briefly takes two file descriptors, so a core needs twice this many.
 pub(super) const CONCURRENT_DIR_READS: usize = 16;
+
+/// An entry in one of this core's WALs whose shard now belongs to another core.
+///
+/// Before the node serves requests, pass these entries to [`Store::adopt`] on the owning core, then call
+/// [`Store::release_foreign`].
+pub struct ForeignEntry {
+    pub shard: ShardRef,
+    /// The WAL that contains the entry.
+    pub wal_id: u64,
+    pub sequence: u64,
+    pub kind: EntryKind,
+    /// The entry's body as stored in the WAL.
+    pub body: Vec<u8>,
+}
+
+/// The type of a [`ForeignEntry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryKind {
+    Write,
+    Delete,
+    ShardDropped,
+}
 
 /// Returns the kind and body of an entry.
 pub(super) fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
@@ -31,12 +54,6 @@ pub(super) fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
         Entry::Delete { body, .. } => (EntryKind::Delete, body),
         Entry::ShardDropped { .. } => (EntryKind::ShardDropped, &[]),
     }
-}
-
-/// The fully replayed WAL of a core that no longer exists.
-pub(super) struct OrphanWal<D: Disk> {
-    wal_id: u64,
-    replay: WalReplay<D>,
 }
 
 impl<D: Disk> Store<D> {

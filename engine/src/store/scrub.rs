@@ -3,12 +3,11 @@
 //! A scrub covers the shards that exist when it starts. It pauses after each chunk to limit its rate to
 //! [`BYTES_PER_SECOND`].
 
-use std::collections::VecDeque;
-
 use super::Store;
+use super::state::scrub::ScrubState;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::{ShardId, ShardRef};
+use crate::model::ShardRef;
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
@@ -22,27 +21,6 @@ const INITIAL_DELAY_NS: u64 = 3600 * 1_000_000_000;
 /// Maximum number of unread corruption errors. Further errors are only counted, because a failing disk can
 /// produce thousands.
 const ERRORS_MAX: usize = 100;
-
-/// The progress of the current scrub and the time of its next step.
-pub(super) struct ScrubState<D: Disk> {
-    /// When the next chunk is due. `None` before the first call to `scrub`.
-    due_ns: Option<u64>,
-    is_running: bool,
-    shards: Vec<ShardId>,
-    /// IDs of the current shard's remaining files. Holding the files themselves would keep them on disk after
-    /// a compaction.
-    files: Vec<u64>,
-    shard: Option<ShardId>,
-    file: Option<Scrub<D>>,
-    errors: VecDeque<Error>,
-}
-
-impl<D: Disk> Default for ScrubState<D> {
-    fn default() -> Self {
-        let (due_ns, is_running, shards, files, shard, errors) = Default::default();
-        Self { due_ns, is_running, shards, files, shard, file: None, errors }
-    }
-}
 
 impl<D: Disk> Store<D> {
     /// Returns when the next chunk is due, or `None` if no scrub is scheduled.

@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardRef, series_key};
 use crate::stats::{ShardStats, ShardsStats};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Approximate cost of hashing and recording one measurement name.
 const NAME_NS: u64 = 100;

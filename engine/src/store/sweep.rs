@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::journal::remove_journal;
 use crate::model::{ShardGroupId, ShardId};
 use crate::shard::remove_directory;
-use crate::task::join::join_all;
+use crate::task::join_all;
 
 /// The shards that should exist on this node, according to the cluster metadata.
 #[derive(Debug, Clone, Default)]

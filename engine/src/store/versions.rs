@@ -23,16 +23,13 @@ use std::ops::Range;
 
 use hashbrown::HashSet;
 
-use super::{ShardWrite, Store};
+use super::{STANDALONE_WATERMARK, ShardWrite, Store};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Batch, BatchBuilder, ShardId, ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, PartialRecord, Shard};
-
-/// The watermark of a node without peers.
-pub const STANDALONE_WATERMARK: u64 = u64::MAX;
 
 /// While waiting for the watermark, the caches may exceed the snapshot threshold by the threshold divided by
 /// this.

@@ -1,66 +1,12 @@
 //! Reads recent writes back from the WAL. A coordinator may stop after sending a write to only some replicas,
 //! in which case the replicas that have the write re-replicate it.
 
-use std::collections::{BTreeMap, VecDeque};
-
 use super::Store;
+use super::state::wal_tail::Write;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Batch, ShardRef, Version};
 use crate::wal::{Entry, WalReplay};
-
-/// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is
-/// removed at startup.
-const ORPHAN_TAIL_NS: u64 = 15_000_000_000;
-
-type Write = (ShardRef, Vec<u8>);
-
-/// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
-/// first.
-#[derive(Debug, Default)]
-pub(super) struct ClockIndex(VecDeque<(u64, u64)>);
-
-/// The last writes from the WALs of cores that no longer exist, keyed by HLC timestamp.
-#[derive(Debug, Default)]
-pub(super) struct InheritedWrites(BTreeMap<u64, Vec<Write>>);
-
-impl InheritedWrites {
-    pub fn insert(&mut self, shard: ShardRef, batch: &[u8]) {
-        let Some((clock, _)) = Batch::peek_version(batch) else { return };
-        self.0.entry(clock).or_default().push((shard, batch.to_vec()));
-        let last = self.0.last_key_value().map_or(0, |(clock, _)| *clock);
-        self.remove_before(last.saturating_sub(ORPHAN_TAIL_NS));
-    }
-
-    fn remove_before(&mut self, before: u64) {
-        self.0 = self.0.split_off(&before);
-    }
-}
-
-impl ClockIndex {
-    /// Records that `next` is the next sequence number at `clock`, and drops the pairs that `settled` makes
-    /// obsolete. Returns the first sequence number to retain, which is 0 until `settled` reaches the first
-    /// recorded timestamp.
-    fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
-        if self.0.is_empty() {
-            self.0.push_back((0, 0));
-        }
-        match self.0.back_mut() {
-            Some((last, sequence)) if *sequence == next => *last = clock,
-            _ => self.0.push_back((clock, next)),
-        }
-        while self.0.get(1).is_some_and(|(clock, _)| *clock <= settled) {
-            self.0.pop_front();
-        }
-        self.first_after(settled)
-    }
-
-    /// Returns a sequence number such that all earlier records were written before `clock`.
-    fn first_after(&self, clock: u64) -> u64 {
-        let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= clock);
-        recorded.map_or(0, |(_, sequence)| *sequence)
-    }
-}
 
 impl<D: Disk> Store<D> {
     /// Retains the WAL records written since `settled`, even if they are already in TSM files. Writes from
@@ -128,38 +74,5 @@ impl<D: Disk> WalTail<D> {
             }
         }
         Ok(None)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::{BatchBuilder, ShardGroupId, ShardId};
-
-    #[test]
-    fn records_are_retained_until_replicated() {
-        let mut index = ClockIndex::default();
-        assert_eq!(index.record(100, 5, 0), 0, "no write is known to be replicated yet");
-        assert_eq!(index.record(200, 9, 90), 0);
-        assert_eq!(index.record(300, 9, 150), 5, "records written between 100 and 200 may be needed");
-        assert_eq!(index.record(400, 12, 299), 5, "a record's timestamp may precede its arrival");
-        assert_eq!(index.record(500, 12, 300), 9);
-        assert_eq!((index.first_after(300), index.first_after(600)), (9, 12));
-        assert_eq!(index.record(600, 12, 600), 12, "an idle core retains nothing");
-    }
-
-    #[test]
-    fn only_the_tail_of_an_orphaned_wal_is_retained() {
-        let (mut inherited, shard) =
-            (InheritedWrites::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
-        for second in [3, 1, 20, 18, 30] {
-            inherited.insert(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
-        }
-        let seconds = |inherited: &InheritedWrites| {
-            inherited.0.keys().map(|clock| clock / 1_000_000_000).collect::<Vec<_>>()
-        };
-        assert_eq!(seconds(&inherited), [18, 20, 30]);
-        inherited.remove_before(19_000_000_000);
-        assert_eq!(seconds(&inherited), [20, 30]);
     }
 }

@@ -1,0 +1,74 @@
+//! Looks up, registers and removes field types.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::Store;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::index::fields::{FieldDefinition, FieldTypes, UnknownFields};
+use crate::journal::Corruption;
+use crate::model::{Batch, ShardGroupId};
+
+impl<D: Disk> Store<D> {
+    /// Returns the fields in `batch` whose types this core does not know. Register them with the group's
+    /// field type authority before calling `write`.
+    pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
+        self.0.fields.borrow().unknown(group, batch)
+    }
+
+    /// Assigns types to fields and returns the effective definitions in request order. The first type
+    /// registered for a field wins. New types are durable on return.
+    ///
+    /// Call this on the core that is the group's field type authority.
+    pub async fn register_fields(
+        &self,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
+        }
+        self.stop_on_write_error(self.0.type_authority.register(group, &requested).await)
+    }
+
+    /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.
+    ///
+    /// Call this on the core that is the group's field type authority.
+    pub async fn known_fields(
+        &self,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        self.0.type_authority.existing_types(group, requested).await
+    }
+
+    /// Returns this core's copy of the field types, so that callers can validate batches before writing them.
+    pub fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
+        self.0.fields.clone()
+    }
+
+    /// Caches definitions returned by the field type authority.
+    pub fn learn_fields(&self, group: ShardGroupId, definitions: &[FieldDefinition]) {
+        self.0.fields.borrow_mut().insert(group, definitions);
+    }
+
+    /// Removes a measurement's field types from a shard group. On the field type authority, the removal is
+    /// durable.
+    ///
+    /// Call this on every core after [`Store::delete`] has removed the measurement's last series.
+    pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+        if (self.0.options.is_type_authority)(group) {
+            return self
+                .stop_on_write_error(self.0.type_authority.remove_measurement(group, measurement).await);
+        }
+        self.0.fields.borrow_mut().remove_measurement(group, measurement);
+        Ok(())
+    }
+
+    /// Returns the corruption found in field type journals since the last call. The caller must report it to
+    /// the operator.
+    pub fn take_field_corruptions(&self) -> Vec<Corruption> {
+        self.0.field_corruptions.take()
+    }
+}

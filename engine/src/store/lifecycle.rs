@@ -1,0 +1,139 @@
+//! Opens and closes the store.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use hashbrown::HashSet;
+
+use super::state::Inner;
+use super::state::removal::Removals;
+use super::{ForeignEntry, ReplayedWal, Store, StoreOptions};
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::index::fields::FieldTypes;
+use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
+use crate::pool::Pools;
+use crate::shard::Shard;
+use crate::stats::Stats;
+use crate::task::{LocalMutex, Signal, YieldBudget};
+use crate::tsm::BlockCache;
+
+impl<D: Disk> Store<D> {
+    /// Opens the store and replays its WALs. Also returns the WAL entries that belong to other cores.
+    pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
+        let pools = Pools::new(options.pools);
+        let watermark = options.watermark;
+        let shards = options.shards.iter().map(|shard| (shard.shard, Rc::new(Shard::new(*shard)))).collect();
+        let fields = Rc::new(RefCell::new(FieldTypes::new()));
+        let field_corruptions = CorruptionLog::default();
+        let store = Self(Rc::new(Inner {
+            block_cache: BlockCache::new(options.pools.block_cache_bytes as usize),
+            type_authority: FieldTypeAuthority::new(
+                disk.clone(),
+                fields.clone(),
+                field_corruptions.clone(),
+                options.files_open_max,
+            ),
+            disk,
+            options,
+            pools,
+            wal: OnceCell::new(),
+            shards: RefCell::new(shards),
+            dropped: RefCell::new(HashSet::new()),
+            removed: RefCell::default(),
+            fields,
+            field_corruptions,
+            queue: RefCell::new(VecDeque::new()),
+            queued: Signal::new(),
+            is_committing: Cell::new(false),
+            committed: Signal::new(),
+            applying: Cell::new(None),
+            backlog: RefCell::default(),
+            backlog_drained: Signal::new(),
+            structure_lock: LocalMutex::new(),
+            compaction: RefCell::new(None),
+            is_compacting: Cell::new(false),
+            scrubbing: RefCell::default(),
+            replaced: RefCell::new(Vec::new()),
+            removals: Removals::default(),
+            exports: RefCell::new(Vec::new()),
+            obsolete_entries: RefCell::new(Vec::new()),
+            orphan_wals: RefCell::new(Vec::new()),
+            foreign_shards: RefCell::new(Vec::new()),
+            cached: Cell::default(),
+            background: Signal::new(),
+            background_seen: Cell::new(0),
+            capacity_freed: Signal::new(),
+            capacity_waiters: Cell::new(0),
+            yield_budget: YieldBudget::new(),
+            read_only_error: OnceCell::new(),
+            became_read_only: Signal::new(),
+            is_closing: Cell::new(false),
+            is_closed: Cell::new(false),
+            now_ns: Cell::new(0),
+            watermark: Cell::new(watermark),
+            joining: RefCell::default(),
+            clock_index: RefCell::default(),
+            inherited: RefCell::default(),
+            replayed_clock: Cell::new(0),
+            wal_written_at_ns: Cell::new(0),
+            replays: RefCell::new(Vec::new()),
+            schema_changes: Cell::new(0),
+            stats: RefCell::new(Stats::default()),
+        }));
+        store.set_watermark(watermark);
+        store.0.block_cache.open_files().set_max(store.0.options.files_open_max);
+        let foreign = store.replay().await?;
+        Ok((store, foreign))
+    }
+
+    /// Returns the result of replaying each WAL at startup, including any corruption found.
+    pub fn replays(&self) -> Vec<ReplayedWal> {
+        self.0.replays.borrow().clone()
+    }
+
+    /// Returns the highest HLC timestamp in the WALs replayed at startup.
+    pub fn replayed_clock(&self) -> u64 {
+        self.0.replayed_clock.get()
+    }
+
+    /// Rejects new writes, completes those in flight, and stops the commit loop.
+    ///
+    /// If `snapshot` is true, also writes all caches to files, so that the next startup has nothing to
+    /// replay.
+    pub async fn close(&self, snapshot: bool) -> Result<()> {
+        let inner = &*self.0;
+        inner.is_closing.set(true);
+        inner.committed.until(|| inner.queue.borrow().is_empty() && !inner.is_committing.get()).await;
+        let result = self.close_files(snapshot).await;
+        inner.is_closed.set(true);
+        inner.backlog_drained.raise();
+        inner.queued.raise();
+        inner.background.raise();
+        let closed = match inner.wal.get() {
+            Some(wal) => wal.close().await,
+            None => Ok(()),
+        };
+        result.and(closed)
+    }
+
+    async fn close_files(&self, snapshot: bool) -> Result<()> {
+        let inner = &*self.0;
+        if snapshot && self.read_only_error().is_none() {
+            self.wait_for_backlog().await?;
+        }
+        let _guard = inner.structure_lock.lock().await;
+        let running = inner.compaction.borrow_mut().take();
+        if let Some(running) = running {
+            running.merge.abandon().await?;
+        }
+        if snapshot && self.read_only_error().is_none() {
+            let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
+            for shard in shards.iter().filter(|shard| shard.needs_snapshot()) {
+                self.snapshot(shard).await?;
+            }
+        }
+        inner.type_authority.close().await
+    }
+}

@@ -1,0 +1,99 @@
+//! The settings and callbacks with which a store is opened.
+
+use std::rc::Rc;
+
+use crate::journal::{JournalOptions, Progress};
+use crate::model::{ShardGroupId, ShardRef};
+use crate::pool::PoolLimits;
+use crate::wal::WalOptions;
+
+/// The watermark of a node without peers.
+pub const STANDALONE_WATERMARK: u64 = u64::MAX;
+
+/// The current location of a shard that a WAL entry refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Placement {
+    /// On this core.
+    Here,
+    /// On another core of this node.
+    Elsewhere,
+    /// The shard was dropped or moved to another node.
+    Gone,
+    /// The shard is newer than this node's cluster metadata. Its rows are written to files, where its future
+    /// owner will find them.
+    Unknown,
+}
+
+/// Options for [`Store::open`](super::Store::open).
+pub struct StoreOptions {
+    /// The WAL that this core writes, stored in `wal/<wal id>`. Must be unique among the node's stores.
+    pub wal_id: u64,
+    /// The WALs that this core replays at startup: its own, and any left by cores that no longer exist.
+    pub wal_ids_replayed: Vec<u64>,
+    /// The shards that this core owns. Their directories are read on first use.
+    pub shards: Vec<ShardRef>,
+    /// Locates the shard of a WAL entry during replay.
+    pub placement: Rc<dyn Fn(ShardRef) -> Placement>,
+    /// Returns whether this core is the field type authority for a shard group.
+    pub is_type_authority: Rc<dyn Fn(ShardGroupId) -> bool>,
+    pub pools: PoolLimits,
+    /// A snapshot starts when the core's caches exceed this size, which is the node's limit divided by the
+    /// number of cores.
+    pub cache_snapshot_bytes: u64,
+    /// A shard is snapshotted after this long without writes, or sooner if it has a lot of cached data.
+    pub cache_cold_ns: u64,
+    /// A shard is fully compacted after this long without writes if at least an eighth of its data is not
+    /// fully compacted yet. A shard with a lot of such data is compacted sooner.
+    pub full_cold_ns: u64,
+    /// Size limit of the live WAL. Near the limit, the shard that pins the oldest segment is snapshotted.
+    pub wal_bytes_max: u64,
+    /// Size of a WAL segment.
+    pub wal_segment_bytes: u64,
+    /// Called with the WAL ID and the replay progress after each record.
+    pub on_replay: Rc<dyn Fn(u64, Progress)>,
+    /// Whether full compactions use the slower codec that compresses better.
+    pub cold_codec: bool,
+    /// Maximum number of files open for reading. Other files are closed and reopened on demand.
+    pub files_open_max: usize,
+    /// Time between the end of one scrub and the start of the next. Zero disables scrubbing.
+    pub scrub_interval_ns: u64,
+    /// The initial replication watermark; see [`Store::set_watermark`](super::Store::set_watermark). Must be
+    /// 0 if the WALs may contain writes from other nodes, because those can be older than any other value.
+    pub watermark: u64,
+}
+
+impl StoreOptions {
+    /// Returns the defaults for a core with `bytes` of memory that writes WAL `wal_id` and owns every shard.
+    pub fn new(wal_id: u64, bytes: u64) -> Self {
+        Self {
+            wal_id,
+            wal_ids_replayed: vec![wal_id],
+            shards: Vec::new(),
+            placement: Rc::new(|_| Placement::Here),
+            is_type_authority: Rc::new(|_| true),
+            pools: PoolLimits::split(bytes),
+            cache_snapshot_bytes: 25 << 20,
+            cache_cold_ns: 600 * 1_000_000_000,
+            full_cold_ns: 4 * 3600 * 1_000_000_000,
+            wal_bytes_max: 256 << 20,
+            wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
+            on_replay: Rc::new(|_, _| {}),
+            cold_codec: false,
+            files_open_max: 1024,
+            scrub_interval_ns: 0,
+            watermark: STANDALONE_WATERMARK,
+        }
+    }
+
+    /// Returns the options for every WAL that this core writes or replays.
+    pub(super) fn wal(&self) -> WalOptions {
+        let defaults = JournalOptions::preallocated();
+        let segments_free_min = defaults.free_bytes_min / defaults.segment_bytes;
+        let journal = JournalOptions {
+            segment_bytes: self.wal_segment_bytes,
+            free_bytes_min: segments_free_min * self.wal_segment_bytes,
+            ..defaults
+        };
+        WalOptions { journal, live_bytes_max: self.wal_bytes_max }
+    }
+}

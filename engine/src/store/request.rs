@@ -1,0 +1,46 @@
+//! The arguments and results of writes and deletes.
+
+use crate::index::fields::{FieldTypeConflict, TypeCheck};
+use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
+
+/// A batch for one shard of this core.
+pub struct ShardWrite {
+    pub shard: ShardId,
+    pub group: ShardGroupId,
+    pub batch: Batch,
+}
+
+/// The result of one [`ShardWrite`]. All rows that were not dropped are durable.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WriteOutcome {
+    /// Number of dropped rows.
+    pub dropped: u32,
+    /// The index in the batch of the first dropped row, and the reason for dropping it.
+    pub first: Option<(u32, DropReason)>,
+}
+
+impl From<TypeCheck> for WriteOutcome {
+    fn from(verdict: TypeCheck) -> Self {
+        let first =
+            verdict.conflict.map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict)));
+        Self { dropped: verdict.rows, first }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DropReason {
+    FieldTypeConflict(FieldTypeConflict),
+}
+
+/// Selects rows to delete from `shards`.
+///
+/// A row is deleted if it belongs to `measurement`, its series matches `series`, its timestamp is within
+/// `time`, and its version is below `version`. A condition that is `None` matches all existing rows.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DeleteRequest {
+    pub shards: Vec<ShardRef>,
+    pub measurement: Option<Vec<u8>>,
+    pub series: Option<TagFilter>,
+    pub time: TimeRange,
+    pub version: Option<Version>,
+}

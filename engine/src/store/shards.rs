@@ -1,0 +1,76 @@
+//! Gives access to the store's shards and charges their caches to the memory pools.
+
+use std::rc::Rc;
+
+use super::Store;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::model::ShardRef;
+use crate::pool::Pools;
+use crate::shard::{CacheSize, Shard, ShardView};
+
+impl<D: Disk> Store<D> {
+    /// Returns the shard, creating it on first use.
+    pub(super) fn shard(&self, shard: ShardRef) -> Rc<Shard<D>> {
+        let new = || {
+            let shard = Shard::new(shard);
+            shard.has_peers.set(self.has_peers());
+            Rc::new(shard)
+        };
+        self.0.shards.borrow_mut().entry(shard.shard).or_insert_with(new).clone()
+    }
+
+    /// Returns a counter that increases whenever series, fields or tag keys may have been added or removed.
+    /// Cached schema information is valid while the counter is unchanged.
+    pub fn schema_changes(&self) -> u64 {
+        self.0.schema_changes.get()
+    }
+
+    pub(super) fn record_schema_change(&self) {
+        self.0.schema_changes.set(self.0.schema_changes.get() + 1);
+    }
+
+    /// Returns views for scanning `shards`, skipping dropped ones. All of the shards must belong to this
+    /// core.
+    pub async fn views(&self, shards: &[ShardRef]) -> Result<Vec<ShardView<D>>> {
+        self.wait_for_backlog().await?;
+        let mut views = Vec::with_capacity(shards.len());
+        for shard in shards {
+            // A shard may have files even if it has not been written since startup; see `Placement::Unknown`.
+            if !self.0.dropped.borrow().contains(&shard.shard) {
+                views.push(self.shard(*shard).view(&self.0.disk, &self.0.block_cache).await?);
+            }
+        }
+        Ok(views)
+    }
+
+    /// Returns the core's memory pools.
+    pub fn pools(&self) -> &Pools {
+        &self.0.pools
+    }
+
+    /// Updates the pool accounting to match the shard's current cache size.
+    pub(super) fn charge(&self, shard: &Shard<D>) {
+        self.change_charge(shard, shard.cache_size());
+    }
+
+    pub(super) fn uncharge(&self, shard: &Shard<D>) {
+        self.change_charge(shard, CacheSize::default());
+    }
+
+    fn change_charge(&self, shard: &Shard<D>, now: CacheSize) {
+        let before = shard.charged.replace(now);
+        let inner = &*self.0;
+        inner.pools.write.charge(now.row_bytes);
+        inner.pools.write.release(before.row_bytes);
+        inner.pools.index.charge(now.index_bytes);
+        inner.pools.index.release(before.index_bytes);
+        let total = inner.cached.get();
+        inner.cached.set(CacheSize {
+            rows: total.rows + now.rows - before.rows,
+            series: total.series + now.series - before.series,
+            row_bytes: total.row_bytes + now.row_bytes - before.row_bytes,
+            index_bytes: total.index_bytes + now.index_bytes - before.index_bytes,
+        });
+    }
+}

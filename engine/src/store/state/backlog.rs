@@ -1,0 +1,70 @@
+//! The durable writes that are waiting to be applied to the caches after startup.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use crate::error::Error;
+use crate::store::ShardWrite;
+
+/// Summarizes the entries in this core's WAL that are not yet in TSM files.
+#[derive(Debug, Default)]
+pub(in crate::store) struct UnflushedEntries {
+    /// The first and last sequence numbers that have such an entry.
+    pub sequences: Option<RangeInclusive<u64>>,
+    /// Number of records read from the start of `sequences` onward. `records` counts only those within
+    /// `sequences`.
+    records_since_first: u64,
+    pub records: u64,
+    pub bytes: u64,
+    /// True if any of the entries is not a write.
+    pub has_non_writes: bool,
+}
+
+/// A durable write that is waiting to be applied to the cache.
+pub(in crate::store) struct DeferredWrite {
+    pub write: ShardWrite,
+    pub sequence: u64,
+}
+
+#[derive(Default)]
+pub(in crate::store) struct Backlog {
+    pub unflushed: UnflushedEntries,
+    /// True until the backlog has been drained.
+    pub is_pending: bool,
+    pub waiting: VecDeque<DeferredWrite>,
+    pub waiting_bytes: u64,
+    /// The error that prevented the WAL entries from being applied.
+    pub failed: Option<Error>,
+}
+
+impl UnflushedEntries {
+    /// Counts a record. Call this before adding the record's entries.
+    pub fn begin_record(&mut self) {
+        self.records_since_first += u64::from(self.sequences.is_some());
+    }
+
+    /// Adds an entry of `bytes` bytes.
+    pub fn add_entry(&mut self, sequence: u64, bytes: usize) {
+        let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
+        self.sequences = Some(first..=sequence);
+        self.records_since_first = self.records_since_first.max(1);
+        self.records = self.records_since_first;
+        self.bytes += bytes as u64;
+    }
+
+    pub fn remove_entry(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_sub(bytes as u64);
+    }
+}
+
+impl Backlog {
+    /// Returns whether any entries or writes are waiting to be applied.
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
+    }
+
+    /// Returns the bytes waiting to be applied, both in the WAL and in memory.
+    pub fn bytes(&self) -> u64 {
+        self.unflushed.bytes + self.waiting_bytes
+    }
+}

@@ -1,0 +1,63 @@
+//! The entries of the commit queue.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use crate::compact::tombstone::Tombstone;
+use crate::error::Result;
+use crate::model::ShardRef;
+use crate::pool::Reservation;
+use crate::store::ShardWrite;
+use crate::task::Signal;
+use crate::wal::Entry;
+
+/// A write or delete queued for the commit loop.
+pub(in crate::store) struct Pending {
+    pub work: Work,
+    pub bytes: usize,
+    /// Write pool capacity, released once the rows are charged to a cache.
+    pub reservation: Option<Reservation>,
+    pub completion: Rc<Completion>,
+}
+
+pub(in crate::store) enum Work {
+    Write { writes: Vec<ShardWrite> },
+    Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
+}
+
+impl Pending {
+    pub fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+}
+
+#[derive(Default)]
+pub(in crate::store) struct Completion {
+    pub result: RefCell<Option<Result<()>>>,
+    pub done: Signal,
+}
+
+impl Completion {
+    pub fn complete(&self, result: Result<()>) {
+        *self.result.borrow_mut() = Some(result);
+        self.done.raise();
+    }
+}
+
+impl Work {
+    /// Appends the WAL entries for this work to `entries`.
+    pub fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
+        match self {
+            Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
+                shard: write.shard,
+                group: write.group,
+                batch: write.batch.as_bytes(),
+            })),
+            Self::Delete { shards, body, .. } => entries.extend(shards.iter().map(|shard| Entry::Delete {
+                shard: shard.shard,
+                group: shard.group,
+                body,
+            })),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The [`Store`] handle and the state behind it.
+//!
+//! Each child module defines the state of one activity and knows nothing about the store. The module of the
+//! same name in `store` implements the activity, except that `background` runs compactions.
+
+pub(super) mod backlog;
+pub(super) mod commit;
+pub(super) mod compaction;
+pub(super) mod export;
+pub(super) mod removal;
+pub(super) mod replay;
+pub(super) mod scrub;
+pub(super) mod wal_tail;
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use hashbrown::HashSet;
+
+use super::StoreOptions;
+use crate::compact::file::ShardFile;
+use crate::disk::Disk;
+use crate::error::Error;
+use crate::index::fields::FieldTypes;
+use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
+use crate::model::{ShardId, Version};
+use crate::pool::Pools;
+use crate::shard::{CacheSize, Shard};
+use crate::stats::Stats;
+use crate::task::{LocalMutex, Signal, YieldBudget};
+use crate::tsm::BlockCache;
+use crate::wal::Wal;
+use backlog::Backlog;
+use commit::Pending;
+use compaction::RunningCompaction;
+use export::Export;
+use removal::Removals;
+use replay::{OrphanWal, ReplayedWal};
+use scrub::ScrubState;
+use wal_tail::{ClockIndex, InheritedWrites};
+
+/// One core's store.
+pub struct Store<D: Disk>(pub(super) Rc<Inner<D>>);
+
+impl<D: Disk> Clone for Store<D> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+pub(super) struct Inner<D: Disk> {
+    pub disk: D,
+    pub options: StoreOptions,
+    pub pools: Pools,
+    pub block_cache: Rc<BlockCache>,
+    pub wal: OnceCell<Wal<D>>,
+    /// An ordered map keeps per-shard work deterministic for a given simulation seed.
+    pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
+    /// Shards dropped since startup. In-flight writes must not recreate them.
+    pub dropped: RefCell<HashSet<ShardId>>,
+    /// The dropped shards whose files have all been removed.
+    pub removed: RefCell<HashSet<ShardId>>,
+    pub fields: Rc<RefCell<FieldTypes>>,
+    pub field_corruptions: CorruptionLog,
+    pub type_authority: FieldTypeAuthority<D>,
+    /// Writes and deletes waiting to be appended to the WAL, in arrival order.
+    pub queue: RefCell<VecDeque<Pending>>,
+    pub queued: Signal,
+    /// True while the commit loop holds requests that it has not completed.
+    pub is_committing: Cell<bool>,
+    pub committed: Signal,
+    /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
+    /// record may be partly applied.
+    pub applying: Cell<Option<(u64, Option<Version>)>>,
+    pub backlog: RefCell<Backlog>,
+    /// Raised when the backlog has been drained.
+    pub backlog_drained: Signal,
+    /// Held by background steps and deletes while they change a shard's files or cache generations.
+    pub structure_lock: LocalMutex,
+    pub compaction: RefCell<Option<RunningCompaction<D>>>,
+    /// True while a step has temporarily taken the value out of `compaction`.
+    pub is_compacting: Cell<bool>,
+    pub scrubbing: RefCell<ScrubState<D>>,
+    /// Files that no manifest lists any more. They are removed once their last reader is gone.
+    pub replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
+    pub removals: Removals<D>,
+    /// Files pinned by exports in progress.
+    pub exports: RefCell<Vec<Export<D>>>,
+    /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
+    /// replay.
+    pub obsolete_entries: RefCell<Vec<(ShardId, u64)>>,
+    /// WALs of cores that no longer exist, replayed but not yet retired.
+    pub orphan_wals: RefCell<Vec<OrphanWal<D>>>,
+    /// Shards whose entries in this core's WAL belong to other cores.
+    pub foreign_shards: RefCell<Vec<ShardId>>,
+    /// Total size of all shard caches.
+    pub cached: Cell<CacheSize>,
+    pub background: Signal,
+    /// The count of the `background` signal when the last step began.
+    pub background_seen: Cell<u64>,
+    pub capacity_freed: Signal,
+    /// Number of writes waiting for `capacity_freed`.
+    pub capacity_waiters: Cell<usize>,
+    pub yield_budget: YieldBudget,
+    /// The error that made the store read-only.
+    pub read_only_error: OnceCell<Error>,
+    /// Raised when a write or sync has failed.
+    pub became_read_only: Signal,
+    /// Set when closing begins. New writes are rejected from then on.
+    pub is_closing: Cell<bool>,
+    /// Set when closing has finished. All work stops.
+    pub is_closed: Cell<bool>,
+    pub now_ns: Cell<u64>,
+    /// See [`Store::set_watermark`].
+    pub watermark: Cell<u64>,
+    pub joining: RefCell<HashSet<ShardId>>,
+    pub clock_index: RefCell<ClockIndex>,
+    pub inherited: RefCell<InheritedWrites>,
+    /// The highest HLC timestamp in the WALs replayed at startup.
+    pub replayed_clock: Cell<u64>,
+    /// When this core's WAL was last written.
+    pub wal_written_at_ns: Cell<u64>,
+    /// One result for each WAL replayed at startup.
+    pub replays: RefCell<Vec<ReplayedWal>>,
+    /// See [`Store::schema_changes`].
+    pub schema_changes: Cell<u64>,
+    pub stats: RefCell<Stats>,
+}

@@ -1,0 +1,37 @@
+//! The removals that are still to be done, and the notices about those that left files behind.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use crate::disk::Disk;
+use crate::error::Error;
+use crate::shard::Shard;
+
+/// Describes files that remain on disk and should be reported to the operator.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RemovalNotice {
+    /// A removal failed and will be retried.
+    Failed(Error),
+    /// The directory of a dropped shard holds files that the engine did not create.
+    ForeignFiles { directory: String },
+    /// A file was renamed to this path because its shard has no manifest.
+    Orphan { path: String },
+}
+
+/// A store's pending removals.
+pub(in crate::store) struct Removals<D: Disk> {
+    /// Dropped shards whose directories still exist.
+    pub shards: RefCell<Vec<Rc<Shard<D>>>>,
+    /// When to try again after a failure.
+    pub retry_ns: Cell<Option<u64>>,
+    /// When the next failure may be reported.
+    pub report_ns: Cell<u64>,
+    pub notices: RefCell<Vec<RemovalNotice>>,
+}
+
+impl<D: Disk> Default for Removals<D> {
+    fn default() -> Self {
+        let (shards, retry_ns, report_ns, notices) = Default::default();
+        Self { shards, retry_ns, report_ns, notices }
+    }
+}
