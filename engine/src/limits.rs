@@ -1,6 +1,11 @@
 //! The engine's fixed limits and the reasons for them. Configurable limits are in `StoreOptions`.
 
-use crate::tsm::BLOCK_ROWS_MAX;
+/// Maximum rows per block. A block is the unit of decoding, and one column of this size fits in the L1 cache.
+pub const BLOCK_ROWS_MAX: usize = 1024;
+
+/// Maximum length of a series key, in bytes. The active index stores the length in 17 bits. Line protocol
+/// allows 65,535.
+pub const KEY_BYTES_MAX: usize = (1 << 17) - 1;
 
 /// The most batch bytes in one group commit. A 64 KiB write costs the same as a 4 KiB one, but beyond a few
 /// MiB a larger group only delays the first waiter.

@@ -13,10 +13,10 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use super::slots::Slots;
-use crate::limits::SORT_RUN_MAX;
+use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
 use crate::model::{Batch, Field, FieldType, SeriesTable, ShapeRef};
 use crate::prefetch::prefetch;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Identifies a series within one [`ActiveIndex`].
 pub type SeriesPosition = u32;
@@ -111,8 +111,8 @@ struct Entry {
 }
 
 const LENGTH_BITS: u32 = 17;
-/// Maximum length of a series key in the index, in bytes. Line protocol allows 65,535.
-pub const KEY_BYTES_MAX: usize = (1 << LENGTH_BITS) - 1;
+// `KEY_BYTES_MAX` is also the mask for the length.
+const _: () = assert!(KEY_BYTES_MAX == (1 << LENGTH_BITS) - 1);
 const _: () = assert!(KEY_PAGE_BYTES <= 1 << (32 - LENGTH_BITS));
 
 impl ActiveIndex {

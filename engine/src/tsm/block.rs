@@ -1,4 +1,4 @@
-//! Block encoding. A block holds up to [`BLOCK_ROWS_MAX`] rows of a single series, in column groups that each
+//! Block encoding. A block holds up to `BLOCK_ROWS_MAX` rows of a single series, in column groups that each
 //! share a timestamp column.
 //!
 //! A block's data is a sequence of chunks: for each group, the timestamps and then the columns. The block's
@@ -35,8 +35,6 @@ use crate::codec::{
 };
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
 
-/// Maximum rows per block. A block is the unit of decoding, and one column of this size fits in the L1 cache.
-pub const BLOCK_ROWS_MAX: usize = 1024;
 /// A block is split if its strings exceed this many bytes.
 pub const BLOCK_STRING_BYTES_MAX: usize = 256 << 10;
 /// Minimum rows for a block to store column statistics.

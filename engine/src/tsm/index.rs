@@ -31,15 +31,15 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-use super::block::{BLOCK_ROWS_MAX, BlockExtent, BlockShape, GroupChunks, take_chunks};
+use super::block::{BlockExtent, BlockShape, GroupChunks, take_chunks};
+use super::key_compression::{put_key, take_key};
 use crate::codec::DecodeError;
 use crate::codec::varint::{
     put_scaled, put_varint, take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64,
     take_varint,
 };
+use crate::limits::BLOCK_ROWS_MAX;
 use crate::model::TimeRange;
-
-pub(super) use crate::model::batch::shared_prefix;
 
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub const PAGE_BYTES: usize = 16 << 10;
@@ -48,22 +48,6 @@ const CONTINUES: u32 = 1;
 
 const INLINE: u8 = 1;
 const NEGATIVE_START: u8 = 2;
-
-/// Decodes the next prefix-compressed key into `key`, which must hold the previous key.
-pub(super) fn take_key(bytes: &mut &[u8], key: &mut Vec<u8>) -> Result<(), DecodeError> {
-    let shared = take_count(bytes, key.len())?;
-    let length = take_length(bytes)?;
-    key.truncate(shared);
-    key.extend_from_slice(take_bytes(bytes, length)?);
-    Ok(())
-}
-
-pub(super) fn put_key(out: &mut Vec<u8>, previous: &[u8], key: &[u8]) {
-    let shared = shared_prefix(previous, key);
-    put_varint(out, shared as u64);
-    put_varint(out, (key.len() - shared) as u64);
-    out.extend_from_slice(&key[shared..]);
-}
 
 /// Builds one index page.
 #[derive(Debug, Default)]

@@ -53,12 +53,14 @@ pub mod block_cache;
 pub mod footer;
 pub mod index;
 pub mod inline_block;
+mod key_compression;
 pub mod key_set;
 mod open_file;
 mod reader;
 pub mod schema;
 pub mod scrub;
 pub mod statistics;
+pub mod tag_key;
 mod tag_page;
 mod tag_reuse;
 pub mod tags;
@@ -67,9 +69,8 @@ pub mod writer;
 #[cfg(test)]
 mod tests;
 
-use tags::KEY_PREFIX_BYTES;
-
-pub use block::{BLOCK_ROWS_MAX, BlockRows};
+pub use crate::limits::BLOCK_ROWS_MAX;
+pub use block::BlockRows;
 pub use block_cache::BlockCache;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
@@ -77,14 +78,7 @@ pub use key_set::{KeySet, KeySetBuilder};
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };
-pub use schema::Schema;
+pub use schema::{FieldId, Schema};
 pub use scrub::Scrub;
 pub use statistics::{Aggregates, Statistics, sum_of_floats};
-pub use writer::TsmWriter;
-
-/// Identifies a field (measurement, name and type) within one file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FieldId(pub u32);
-
-/// The suffix of a file that is still being written. Such files are removed at startup.
-pub const TEMPORARY_SUFFIX: &str = ".tmp";
+pub use writer::{TEMPORARY_SUFFIX, TsmWriter};

@@ -14,13 +14,16 @@ use std::cell::OnceCell;
 
 use hashbrown::HashMap;
 
-use super::FieldId;
-use super::index::{put_key, take_key};
-use super::tags::TagKey;
+use super::key_compression::{put_key, take_key};
+use super::tag_key::TagKey;
 use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
 use crate::model::FieldType;
 use crate::model::versions::is_version;
+
+/// Identifies a field (measurement, name and type) within one file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FieldId(pub u32);
 
 /// One measurement of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -6,7 +6,7 @@
 use super::reader::TsmReader;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// A scrub in progress. It keeps the file open.
 pub struct Scrub<D: Disk> {

@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
-use super::index::take_key;
+use super::key_compression::take_key;
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_bytes, take_count, take_length};
 use crate::model::batch::shared_prefix;
@@ -161,7 +161,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::tsm::tags::{TagBuilder, key_prefix};
+    use crate::tsm::tag_key::key_prefix;
+    use crate::tsm::tags::TagBuilder;
 
     proptest! {
         /// Covers keys before, at and after restart points, and absent keys that are a prefix or an extension

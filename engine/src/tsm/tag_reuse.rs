@@ -13,7 +13,7 @@ use super::schema::Schema;
 use super::tags::TagBuilder;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// The tag pages of an input that contains every series written so far, at the same positions.
 pub(super) struct ReusableTagPages<D: Disk> {

@@ -12,42 +12,13 @@ use std::hash::BuildHasher;
 
 use hashbrown::HashTable;
 
-use super::index::{PAGE_BYTES, put_key};
+use super::index::PAGE_BYTES;
+use super::key_compression::put_key;
 use super::schema::TagPageEntry;
+use super::tag_key::{KEY_PREFIX_BYTES, key_prefix};
 use super::tag_page::{take_entry, visit_page};
-use crate::codec::DecodeError;
 use crate::codec::varint::put_varint;
 use crate::postings;
-
-/// Length of the key prefix that precedes the tag value.
-pub const KEY_PREFIX_BYTES: usize = 6;
-
-/// Returns the key prefix for a tag key. If `tag_key` is `None`, returns the key that lists all series of the
-/// measurement.
-pub fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYTES] {
-    let mut key = [0; KEY_PREFIX_BYTES];
-    key[..4].copy_from_slice(&measurement.to_be_bytes());
-    key[4..].copy_from_slice(&tag_key.map_or(0, |tag_key| tag_key + 1).to_be_bytes());
-    key
-}
-
-/// A parsed tag page key. `tag_key` has the same meaning as in [`key_prefix`].
-#[derive(Debug, Clone, Copy)]
-pub struct TagKey<'a> {
-    pub measurement: u32,
-    pub tag_key: Option<u16>,
-    pub value: &'a [u8],
-}
-
-impl<'a> TagKey<'a> {
-    pub fn parse(key: &'a [u8]) -> Result<Self, DecodeError> {
-        let (prefix, value) =
-            key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page: key is too short"))?;
-        let [a, b, c, d, tag_key @ ..] = *prefix;
-        let tag_key = u16::from_be_bytes(tag_key).checked_sub(1);
-        Ok(Self { measurement: u32::from_be_bytes([a, b, c, d]), tag_key, value })
-    }
-}
 
 /// Builds a file's posting lists as its series are written in key order.
 ///

@@ -9,24 +9,27 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use super::block::{
-    BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks,
-};
+use super::FieldId;
+use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks};
 use super::block_cache::{BlockBytes, BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
-use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page, shared_prefix};
+use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page};
 use super::reader::TsmReader;
 use super::schema::{FieldEntry, Schema, TagPageEntry};
 use super::tag_reuse::ReusableTagPages;
 use super::tags::TagBuilder;
-use super::{FieldId, TEMPORARY_SUFFIX};
 use crate::checksum;
 use crate::codec::Temperature;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
+use crate::limits::BLOCK_ROWS_MAX;
 use crate::limits::rows_max;
+use crate::model::batch::shared_prefix;
 use crate::model::{Column, ColumnData, FieldType, Version, series_key};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
+
+/// The suffix of a file that is still being written. Such files are removed at startup.
+pub const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
 /// budget.

@@ -11,7 +11,7 @@ mod values;
 use super::field::FieldType;
 use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
-use crate::index::active::KEY_BYTES_MAX;
+use crate::limits::KEY_BYTES_MAX;
 
 pub use builder::{BatchBuilder, shared_prefix};
 pub use values::{copy_values, put_value, take_value, value_length};

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
+use super::FieldId;
 use super::block_cache::{BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC};
 use super::index::{BlockEntry, IndexPage, NewestBlocks, TopLevel, decompress_page};
@@ -17,16 +18,15 @@ use super::key_set::{KeySet, KeySets};
 use super::open_file::OpenFile;
 use super::schema::{Schema, TagPageEntry};
 use super::statistics::Statistics;
+use super::tag_key::{KEY_PREFIX_BYTES, TagKey, key_prefix};
 use super::tag_page::{TagPage, visit_page};
-use super::tags::{TagKey, key_prefix};
-use super::{FieldId, KEY_PREFIX_BYTES};
 use crate::checksum;
 use crate::codec::DecodeError;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{FieldType, TimeRange};
 use crate::postings::{self, Positions};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 pub use cursor::SeriesCursor;
 pub use tag_values::TagValues;

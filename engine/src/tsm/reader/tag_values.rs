@@ -8,8 +8,8 @@ use crate::codec::DecodeError;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::postings::Positions;
-use crate::tsm::KEY_PREFIX_BYTES;
 use crate::tsm::schema::Schema;
+use crate::tsm::tag_key::KEY_PREFIX_BYTES;
 use crate::tsm::tag_page::{TagPage, take_entry};
 
 /// A cursor over the values of a tag key, in ascending order. It holds its own handle to the file.
