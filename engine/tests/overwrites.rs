@@ -408,7 +408,8 @@ proptest! {
             let since = first.map_or(STANDALONE_WATERMARK - 1, |event| version(event).0);
             let last = (0..events.len()).rfind(|event| is_missing(*event, at));
             let until = last.map_or(since, |event| version(event).0);
-            let mut replica = Replica { events: &events, order, arrived: 0, now: SECOND, first_missing: since };
+            let mut replica =
+                Replica { events: &events, order, arrived: 0, now: SECOND, first_missing: since };
             let store = run_replica(&mut replica, &steps[at], seed);
             run(&store, async {
                 store.set_watermark(since);

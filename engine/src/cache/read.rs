@@ -173,14 +173,8 @@ impl Cache {
 
     /// Returns a cursor at the first row that expects overwrites. Keeps the work counters.
     fn restart_cursor(&self, cursor: &RowCursor) -> RowCursor {
-        let RowCursor { sorting_ns: ordering_ns, reading_ns, reported_ns: told_ns, .. } = *cursor;
-        RowCursor {
-            has_overwrites: true,
-            sorting_ns: ordering_ns,
-            reading_ns,
-            reported_ns: told_ns,
-            ..self.cursor(cursor.list)
-        }
+        let RowCursor { sorting_ns, reading_ns, reported_ns, .. } = *cursor;
+        RowCursor { has_overwrites: true, sorting_ns, reading_ns, reported_ns, ..self.cursor(cursor.list) }
     }
 
     /// Returns the row capacity to reserve when reading `time` from a list of `count` rows.

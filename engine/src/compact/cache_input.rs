@@ -7,7 +7,7 @@ use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
 use crate::compact::snapshot::{prefetch_series, read_chunk};
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Rows, Version};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Selects all rows and fields of a series, including versions.
 const ALL_WITH_VERSIONS: ReadSelection<'static> = ReadSelection { with_versions: true, ..ReadSelection::ALL };

@@ -37,7 +37,7 @@ use crate::index::active::ActiveIndex;
 use crate::model::versions::predecessor;
 use crate::model::{Rows, TimeRange, Version, split_for_merge};
 use crate::pool::{Charge, Pool};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
 
 /// Bytes of block data read ahead per file.

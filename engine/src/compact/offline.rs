@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::pool::Pool;
 use crate::shard::FileSet;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::BlockCache;
 
 /// Input bytes per compaction step. Steps can be large because no other task is waiting.

@@ -2,7 +2,7 @@
 //! no partly sorted state behind.
 
 use crate::model::{Column, Field, IncrementalSort, Rows};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Inputs with up to this many values, including timestamps, are sorted without yielding. That takes at most
 /// 0.5 ms.

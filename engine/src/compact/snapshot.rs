@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Column, Rows, Version};
 use crate::pool::{Charge, Pool};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
 /// The writer's memory charge is updated once per this many series.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 use crate::error::{Error, Result};
 use crate::model::varint::{put_varint, take_varint};
 use crate::model::{TagFilter, series_key};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;

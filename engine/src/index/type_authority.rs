@@ -18,7 +18,7 @@ use crate::index::fields::{FieldDefinition, FieldTypes};
 use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
 use crate::model::varint::put_varint;
 use crate::model::{FieldType, ShardGroupId};
-use crate::task::notify::LocalMutex;
+use crate::task::LocalMutex;
 
 /// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
 /// usually arrive for one group after another.

@@ -9,7 +9,7 @@ use super::segment::{Segment, SegmentId, quarantine, spare_name, write_zeros};
 use super::{JournalOptions, Record, Replay, ReplayReport};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
-use crate::task::notify::LocalMutex;
+use crate::task::LocalMutex;
 
 /// A journal open for writing. There is one per directory, shared by the tasks of one core.
 pub struct Journal<D: Disk> {

@@ -401,7 +401,8 @@ mod tests {
             prop_assert_eq!(count_present(present, range.clone()), present_rows.len());
             prop_assert_eq!(first_present(present, range.clone()), present_rows.first().copied());
             prop_assert_eq!(last_present(present, range.clone()), present_rows.last().copied());
-            let sum = (!present_rows.is_empty()).then(|| present_rows.iter().map(|at| values[*at]).sum::<i64>());
+            let sum =
+                (!present_rows.is_empty()).then(|| present_rows.iter().map(|at| values[*at]).sum::<i64>());
             prop_assert_eq!(sum_integers(&values, present, range.clone()), sum);
             let min_at = present_rows.iter().copied().min_by_key(|at| (values[*at], *at));
             prop_assert_eq!(argmin(&values, present, range.clone()), min_at);

@@ -263,7 +263,8 @@ pub enum SchemaQueryKind {
 pub enum SeriesOrder {
     /// By unescaped measurement and tags, which can differ from the order of the escaped keys.
     Tags,
-    /// By the tag set formed from these tag keys. See [`tag_set_sort_key`](super::top_series::tag_set_sort_key).
+    /// By the tag set formed from these tag keys. See
+    /// [`tag_set_sort_key`](super::top_series::tag_set_sort_key).
     TagSets(Vec<Vec<u8>>),
 }
 

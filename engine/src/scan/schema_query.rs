@@ -19,8 +19,7 @@ use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::model::{FieldType, TagFilter, TimeRange, series_key};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
-use crate::task::sort::{drop_gradually, sorted};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::{YieldBudget, drop_gradually, sorted};
 
 /// Memory overhead of one result item, in addition to its strings.
 const ITEM_BYTES: u64 = 64;

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::index::tag_filter::{MatchCost, TagMatcher, match_measurement_name};
 use crate::model::TagFilter;
 use crate::postings::{Positions, intersect, subtract, union};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::TsmReader;
 
 /// If more than `1 / DENSE_DIVISOR` of the series match, the filter is applied to each key instead, because

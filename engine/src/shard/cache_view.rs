@@ -11,8 +11,7 @@ use crate::compact::snapshot::read_chunk;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::limits::rows_max;
 use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
-use crate::task::sort::sorted;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::{YieldBudget, sorted};
 
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
 const ASSUMED_FIELD_COUNT: usize = 1024;

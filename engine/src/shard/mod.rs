@@ -29,7 +29,7 @@ use crate::error::Result;
 use crate::limits::COMPACTION_FILES_MAX;
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, Version};
 use crate::stats::ShardWrites;
-use crate::task::notify::LocalMutex;
+use crate::task::LocalMutex;
 use crate::tsm::BlockCache;
 
 pub use self::cache_view::CacheView;

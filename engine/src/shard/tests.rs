@@ -7,7 +7,7 @@ use crate::cache::{Cache, ReadSelection};
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, TimeRange, Value};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = i64>, sign: i64) {
     let (key, mut builder) = (SeriesKey::build(b"m", &[]), BatchBuilder::new());

@@ -5,7 +5,8 @@
 //!      4  u32  length of the body
 //!      8  u64  shard
 //!     16  u64  shard group
-//!     24  ...  body: the batch for a write (docs/internals/formats/batch.md), store-defined bytes for a delete
+//!     24  ...  body: the batch for a write (docs/internals/formats/batch.md), store-defined bytes for a
+//!              delete
 
 use crate::journal::Record;
 use crate::model::{ShardGroupId, ShardId};

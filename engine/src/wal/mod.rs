@@ -24,7 +24,7 @@ use crate::disk::{BLOCK_BYTES, Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{Journal, JournalOptions};
 use crate::model::ShardId;
-use crate::task::notify::Signal;
+use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 

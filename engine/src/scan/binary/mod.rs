@@ -1,4 +1,5 @@
-//! Binary encoding of the scan and schema query messages between nodes. See docs/internals/protocol/queries.md.
+//! Binary encoding of the scan and schema query messages between nodes. See
+//! docs/internals/protocol/queries.md.
 //!
 //! Columns are written in their in-memory layout; everything else uses the standard binary codec. Decoding
 //! validates that every column of a chunk has one value per row.

@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 use super::request::{PartialCall, PartialColumn, PartialKind};
 use super::window::runs;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value, Window, kernel};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 
 /// Minimum number of rows for summing the floats of several windows in one interleaved loop. The CPU overlaps
 /// shorter sums by itself.

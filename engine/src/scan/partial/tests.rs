@@ -103,7 +103,8 @@ proptest! {
         check(&series, window, &windows, &partials);
 
         let (left, right) = series.split_at(cut.min(series.len()));
-        let (left, right) = (build_table(left, window).finish(false), build_table(right, window).finish(true));
+        let left = build_table(left, window).finish(false);
+        let right = build_table(right, window).finish(true);
         let parts: [(&[i64], &[PartialColumn]); 2] = [(&left.0, &left.1), (&right.0, &right.1)];
         let pace = YieldBudget::new();
         let merged = merge_partials(&KINDS, false, &parts, &pace);

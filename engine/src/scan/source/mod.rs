@@ -25,7 +25,7 @@ use crate::index::active::SeriesPosition;
 use crate::index::tag_filter::TagMatcher;
 use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, versions};
 use crate::shard::{CacheView, ShardView};
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::{
     BlockEntry, ColumnSelection, ColumnSummary, FieldId, KeySet, LazyBlockList, Statistics, TsmReader,
 };

@@ -7,7 +7,7 @@ use super::*;
 use crate::codec::Temperature;
 use crate::disk::sim::SimDisk;
 use crate::model::SeriesKey;
-use crate::task::yield_budget::set_preemption_check;
+use crate::task::set_preemption_check;
 use crate::tsm::{BlockCache, TsmWriter};
 
 const MEASUREMENTS: [&[u8]; 3] = [b"m", b"m!", b"n"];
@@ -87,7 +87,8 @@ proptest! {
                     measurement == b"m" && value.is_none_or(|value| tag.as_deref() == Some(&[b'a' + value]))
                 };
                 // Files without the measurement are not sources.
-                let has_measurement = keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
+                let has_measurement =
+                    keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
                 if has_measurement {
                     for key in keys.iter().filter(is_wanted) {
                         let at = keys.iter().position(|other| other == key).expect("key exists") as i64;
@@ -100,8 +101,10 @@ proptest! {
             let sources = Sources::open(vec![ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
             let sources = sources.expect("opened");
             let want: Vec<_> = want.into_iter().collect();
-            for reads in [AccessPattern::Newest, AccessPattern::Newest, AccessPattern::Oldest, AccessPattern::Everything] {
-                prop_assert_eq!(&collect_series(&sources, filter.as_ref(), reads).await, &want, "{:?}", reads);
+            use AccessPattern::{Everything, Newest, Oldest};
+            for reads in [Newest, Newest, Oldest, Everything] {
+                let found = collect_series(&sources, filter.as_ref(), reads).await;
+                prop_assert_eq!(&found, &want, "{:?}", reads);
                 // An unfiltered scan records each file's key set for the next iteration.
                 collect_series(&sources, None, reads).await;
             }

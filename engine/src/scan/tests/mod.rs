@@ -22,7 +22,7 @@ use crate::model::{
     Window, series_key,
 };
 use crate::shard::Shard;
-use crate::task::yield_budget::YieldBudget;
+use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
 /// One written row: a series index, a timestamp, and a seed for each field that is present.
