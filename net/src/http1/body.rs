@@ -8,16 +8,16 @@ use std::io::{self, Write};
 use std::ops::Deref;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use flate2::write::MultiGzDecoder;
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::body::{Body as _, Incoming};
 
-use super::{Cancellation, Connection};
+use super::Cancellation;
+use super::connection::{Connection, UnreadBody};
 use crate::error::{Error, Result};
-use crate::limits::{BODY_DRAIN_BYTES_MAX, BODY_STEP_BYTES, INFLATE_STEP_BYTES};
+use crate::limits::{BODY_STEP_BYTES, INFLATE_STEP_BYTES};
 use crate::pool::Reservation;
 
 /// How a body is compressed.
@@ -55,39 +55,6 @@ pub struct RequestBody {
     /// `None` once the body has been read to its end.
     incoming: Option<Incoming>,
     connection: Rc<Connection>,
-}
-
-/// The part of a body that the handler did not read. It must be discarded to reach the next request.
-pub(super) struct UnreadBody {
-    incoming: Incoming,
-}
-
-impl UnreadBody {
-    /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
-    /// remain, or if the client stalls, possibly to wait for the response.
-    pub async fn drain(mut self, connection: &Connection) -> bool {
-        if self.incoming.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
-            return false;
-        }
-        connection.draining_since_ms.set(Some(connection.now_ms()));
-        let mut bytes = 0;
-        let reached_end = loop {
-            let next = poll_fn(|cx| match connection.draining_since_ms.get() {
-                None => Poll::Ready(Err(())),
-                Some(_) => Pin::new(&mut self.incoming).poll_frame(cx).map(Ok),
-            });
-            match next.await {
-                Ok(None) => break true,
-                Ok(Some(Ok(frame))) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
-                Ok(Some(Err(_))) | Err(()) => break false,
-            }
-            if bytes > BODY_DRAIN_BYTES_MAX {
-                break false;
-            }
-        };
-        connection.draining_since_ms.set(None);
-        reached_end
-    }
 }
 
 impl Drop for RequestBody {

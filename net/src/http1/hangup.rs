@@ -1,16 +1,9 @@
 //! Handling of clients that disconnect during a request.
 
 use std::cell::Cell;
-use std::io;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use futures_lite::stream::{Fuse, Stream, StreamExt};
-
-use super::Connection;
-use super::response::Chunks;
+use super::connection::Connection;
 use crate::limits::PROBE_AFTER;
 
 /// The start of every status line.
@@ -180,54 +173,11 @@ impl Hangup {
         self.set_input(Input::Exhausted { is_check_due: true });
     }
 
-    fn is_input_exhausted(&self) -> bool {
+    pub fn is_input_exhausted(&self) -> bool {
         self.watch.get().is_some_and(|watch| matches!(watch.input, Input::Exhausted { .. }))
     }
 
     fn set_input(&self, input: Input) {
         self.watch.set(self.watch.get().map(|watch| Watch { input, ..watch }));
-    }
-}
-
-/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until
-/// more follows or the client's input ends.
-pub(super) struct Withholding {
-    chunks: Fuse<Chunks>,
-    connection: Rc<Connection>,
-    /// Returned next. It precedes `withheld`.
-    ready: Bytes,
-    withheld: Bytes,
-}
-
-impl Withholding {
-    pub fn new(chunks: Chunks, connection: Rc<Connection>) -> Self {
-        Self { chunks: chunks.fuse(), connection, ready: Bytes::new(), withheld: Bytes::new() }
-    }
-}
-
-impl Stream for Withholding {
-    type Item = io::Result<Bytes>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        while self.ready.is_empty() {
-            let polled = self.chunks.poll_next(cx);
-            let releases = match &polled {
-                Poll::Pending => self.connection.hangup.is_input_exhausted(),
-                Poll::Ready(chunk) => !matches!(chunk, Some(Err(_))),
-            };
-            let released = if releases { std::mem::take(&mut self.withheld) } else { Bytes::new() };
-            match polled {
-                Poll::Ready(Some(Ok(mut chunk))) => {
-                    self.withheld = chunk.split_off(chunk.len().saturating_sub(1));
-                    self.ready = chunk;
-                }
-                other if released.is_empty() => return other,
-                _ => {}
-            }
-            if !released.is_empty() {
-                return Poll::Ready(Some(Ok(released)));
-            }
-        }
-        Poll::Ready(Some(Ok(std::mem::take(&mut self.ready))))
     }
 }

@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use super::Connection;
+use super::connection::Connection;
 use super::hangup::{Probe, STATUS_PREFIX, Step};
 use super::request_target::{Overflow, RequestLine};
 use crate::socket::Stream;

@@ -8,17 +8,16 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_lite::Stream;
+use futures_lite::stream::{Fuse, Stream, StreamExt};
 use http::Version;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::ActiveRequest;
-use super::hangup::Withholding;
+use super::connection::{ActiveRequest, Connection};
 
 /// Buffered responses larger than this are compressed incrementally as they are sent.
 const GZIP_STEP_BYTES: usize = 64 << 10;
 
-pub(super) type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
+type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
 
 /// The body of a response.
 pub struct ResponseBody {
@@ -187,5 +186,48 @@ impl Stream for Gzip {
                 }
             }
         }
+    }
+}
+
+/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until
+/// more follows or the client's input ends.
+struct Withholding {
+    chunks: Fuse<Chunks>,
+    connection: Rc<Connection>,
+    /// Returned next. It precedes `withheld`.
+    ready: Bytes,
+    withheld: Bytes,
+}
+
+impl Withholding {
+    fn new(chunks: Chunks, connection: Rc<Connection>) -> Self {
+        Self { chunks: chunks.fuse(), connection, ready: Bytes::new(), withheld: Bytes::new() }
+    }
+}
+
+impl Stream for Withholding {
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        while self.ready.is_empty() {
+            let polled = self.chunks.poll_next(cx);
+            let releases = match &polled {
+                Poll::Pending => self.connection.hangup.is_input_exhausted(),
+                Poll::Ready(chunk) => !matches!(chunk, Some(Err(_))),
+            };
+            let released = if releases { std::mem::take(&mut self.withheld) } else { Bytes::new() };
+            match polled {
+                Poll::Ready(Some(Ok(mut chunk))) => {
+                    self.withheld = chunk.split_off(chunk.len().saturating_sub(1));
+                    self.ready = chunk;
+                }
+                other if released.is_empty() => return other,
+                _ => {}
+            }
+            if !released.is_empty() {
+                return Poll::Ready(Some(Ok(released)));
+            }
+        }
+        Poll::Ready(Some(Ok(std::mem::take(&mut self.ready))))
     }
 }

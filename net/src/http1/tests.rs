@@ -1,5 +1,6 @@
 //! Tests of HTTP connections over simulated pipes.
 
+use std::cell::Cell;
 use std::io::Write;
 use std::rc::Rc;
 

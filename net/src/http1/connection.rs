@@ -1,0 +1,293 @@
+//! The state of an accepted connection, its timeouts, and the core's table of open connections.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+
+use futures_lite::{AsyncRead, AsyncReadExt};
+use hyper::body::{Body as _, Incoming};
+
+use super::hangup::Hangup;
+use crate::limits::{self, BODY_DRAIN_BYTES_MAX};
+use crate::pool::Pool;
+use crate::stats::Stats;
+
+/// Buffer size for discarding input while lingering.
+const LINGER_READ_BYTES: usize = 16 << 10;
+
+pub(super) struct Table {
+    /// Returns the time in milliseconds.
+    pub clock: Box<dyn Fn() -> u64>,
+    /// Accounts for the memory of long URLs.
+    pub pool: Pool,
+    pub next: Cell<u64>,
+    pub open: RefCell<HashMap<u64, Rc<Connection>>>,
+    pub stats: Cell<Stats>,
+    pub is_stopping: Cell<bool>,
+}
+
+impl Table {
+    pub fn count(&self, change: impl FnOnce(&mut Stats)) {
+        let mut stats = self.stats.get();
+        change(&mut stats);
+        self.stats.set(stats);
+    }
+}
+
+/// The state of one connection.
+pub(super) struct Connection {
+    pub table: Rc<Table>,
+    /// Requests whose response has not been fully passed to hyper.
+    pub requests_active: Cell<u32>,
+    /// When the first bytes of a still incomplete request head arrived.
+    pub head_since_ms: Cell<Option<u64>>,
+    /// A handler is waiting for body bytes.
+    pub is_reading_body: Cell<bool>,
+    /// The part of the last request's body that its handler did not read.
+    pub unread: Cell<Option<UnreadBody>>,
+    /// The handler polled the body, so a client that expects `100 Continue` will send it.
+    pub was_body_polled: Cell<bool>,
+    /// When draining of a rejected body began. Setting this to `None` stops the draining.
+    pub draining_since_ms: Cell<Option<u64>>,
+    /// When the connection began to linger, discarding input after its last response.
+    pub lingering_since_ms: Cell<Option<u64>>,
+    /// The socket's send buffer is full.
+    pub is_write_blocked: Cell<bool>,
+    pub last_read_ms: Cell<u64>,
+    pub last_write_ms: Cell<u64>,
+    pub hangup: Hangup,
+    pub state: Cell<ConnectionState>,
+    pub waker: RefCell<Option<Waker>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConnectionState {
+    Serve,
+    /// Finish the current request, then close.
+    Finish,
+    Expired(&'static str),
+}
+
+impl Connection {
+    pub fn now_ms(&self) -> u64 {
+        (self.table.clock)()
+    }
+
+    pub fn register_waker(&self, waker: &Waker) {
+        let mut slot = self.waker.borrow_mut();
+        if !slot.as_ref().is_some_and(|old| old.will_wake(waker)) {
+            *slot = Some(waker.clone());
+        }
+    }
+
+    pub fn set_state(&self, state: ConnectionState) {
+        self.state.set(state);
+        self.wake();
+    }
+
+    /// Stops draining a rejected body if the client has stalled.
+    pub fn stop_stalled_drain(&self, now_ms: u64) {
+        let Some(since_ms) = self.draining_since_ms.get() else { return };
+        let silent_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
+        if silent_ms > limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 {
+            self.draining_since_ms.set(None);
+            self.wake();
+        }
+    }
+
+    pub fn wake(&self) {
+        let waker = self.waker.borrow_mut().take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Returns whether the next byte starts a request.
+    pub fn awaits_request(&self) -> bool {
+        self.requests_active.get() == 0 && self.head_since_ms.get().is_none()
+    }
+
+    /// Discards the unread part of the body, and returns whether the connection can be reused. If
+    /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
+    pub async fn drain_unread_body(&self, expects_continue: bool) -> bool {
+        let Some(rest) = self.unread.take() else { return true };
+        let is_body_expected = !expects_continue || self.was_body_polled.get();
+        if is_body_expected && rest.drain(self).await {
+            return true;
+        }
+        self.lingering_since_ms.set(Some(self.now_ms()));
+        false
+    }
+
+    /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
+    pub async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
+        self.lingering_since_ms.set(Some(self.now_ms()));
+        let mut scratch = vec![0; LINGER_READ_BYTES];
+        let mut reading = pin!(async {
+            while stream.read(&mut scratch).await.is_ok_and(|count| count > 0) {
+                futures_lite::future::yield_now().await;
+            }
+        });
+        poll_fn(|cx| {
+            self.register_waker(cx.waker());
+            match self.state.get() {
+                ConnectionState::Expired(_) => Poll::Ready(()),
+                _ => reading.as_mut().poll(cx),
+            }
+        })
+        .await;
+    }
+
+    /// Returns the phase that has timed out, if any.
+    pub fn expired(&self, now_ms: u64) -> Option<&'static str> {
+        let has_elapsed = |since_ms: u64, timeout: std::time::Duration| {
+            now_ms.saturating_sub(since_ms) > timeout.as_millis() as u64
+        };
+        if self.requests_active.get() == 0
+            && let Some(since_ms) = self.lingering_since_ms.get()
+        {
+            return has_elapsed(since_ms, limits::LINGER_MAX).then_some("discarding a rejected request body");
+        }
+        if self.is_write_blocked.get() && has_elapsed(self.last_write_ms.get(), limits::WRITE_STALL_TIMEOUT) {
+            return Some("writing the response");
+        }
+        if self.requests_active.get() > 0 {
+            let is_timed_out =
+                self.is_reading_body.get() && has_elapsed(self.last_read_ms.get(), limits::BODY_READ_TIMEOUT);
+            return is_timed_out.then_some("reading the request body");
+        }
+        if let Some(since_ms) = self.head_since_ms.get() {
+            return has_elapsed(since_ms, limits::HEAD_TIMEOUT).then_some("reading the request headers");
+        }
+        has_elapsed(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
+    }
+
+    pub fn is_idle(&self, now_ms: u64) -> bool {
+        let silent_ms = now_ms.saturating_sub(self.last_read_ms.get());
+        self.requests_active.get() == 0 && silent_ms >= limits::IDLE_AFTER.as_millis() as u64
+    }
+
+    pub fn record_read(&self, count: usize) {
+        let now_ms = self.now_ms();
+        self.last_read_ms.set(now_ms);
+        if self.requests_active.get() == 0 && count > 0 && self.head_since_ms.get().is_none() {
+            self.head_since_ms.set(Some(now_ms));
+        }
+        self.table.count(|stats| stats.bytes_read += count as u64);
+    }
+
+    pub fn record_write(&self, count: usize) {
+        self.is_write_blocked.set(false);
+        self.hangup.output_written();
+        self.last_write_ms.set(self.now_ms());
+        self.table.count(|stats| stats.bytes_written += count as u64);
+    }
+
+    pub fn record_write_blocked(&self) {
+        if !self.is_write_blocked.replace(true) {
+            self.last_write_ms.set(self.now_ms());
+        }
+    }
+}
+
+/// A connection's entry in the table, removed on drop.
+pub(super) struct Entry {
+    number: u64,
+    pub connection: Rc<Connection>,
+}
+
+impl Entry {
+    pub fn new(table: &Rc<Table>) -> Self {
+        let now_ms = (table.clock)();
+        let connection = Rc::new(Connection {
+            table: Rc::clone(table),
+            requests_active: Cell::new(0),
+            head_since_ms: Cell::new(None),
+            is_reading_body: Cell::new(false),
+            unread: Cell::default(),
+            was_body_polled: Cell::new(false),
+            draining_since_ms: Cell::new(None),
+            lingering_since_ms: Cell::new(None),
+            is_write_blocked: Cell::new(false),
+            last_read_ms: Cell::new(now_ms),
+            last_write_ms: Cell::new(now_ms),
+            hangup: Hangup::default(),
+            state: Cell::new(if table.is_stopping.get() {
+                ConnectionState::Finish
+            } else {
+                ConnectionState::Serve
+            }),
+            waker: RefCell::default(),
+        });
+        let number = table.next.replace(table.next.get() + 1);
+        table.open.borrow_mut().insert(number, Rc::clone(&connection));
+        table.count(|stats| stats.connections_accepted += 1);
+        Self { number, connection }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.connection.table.open.borrow_mut().remove(&self.number);
+    }
+}
+
+/// Guard that lives from a request's head to the last byte of its response.
+pub(super) struct ActiveRequest(pub Rc<Connection>);
+
+impl ActiveRequest {
+    pub fn new(connection: &Rc<Connection>) -> Self {
+        connection.requests_active.set(connection.requests_active.get() + 1);
+        connection.head_since_ms.set(None);
+        connection.was_body_polled.set(false);
+        Self(Rc::clone(connection))
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.0.hangup.should_cancel()
+    }
+}
+
+impl Drop for ActiveRequest {
+    fn drop(&mut self) {
+        self.0.requests_active.set(self.0.requests_active.get() - 1);
+        self.0.last_read_ms.set(self.0.now_ms());
+        self.0.hangup.request_ended();
+    }
+}
+
+/// The part of a body that the handler did not read. It must be discarded to reach the next request.
+pub(super) struct UnreadBody {
+    pub incoming: Incoming,
+}
+
+impl UnreadBody {
+    /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
+    /// remain, or if the client stalls, possibly to wait for the response.
+    pub async fn drain(mut self, connection: &Connection) -> bool {
+        if self.incoming.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
+            return false;
+        }
+        connection.draining_since_ms.set(Some(connection.now_ms()));
+        let mut bytes = 0;
+        let reached_end = loop {
+            let next = poll_fn(|cx| match connection.draining_since_ms.get() {
+                None => Poll::Ready(Err(())),
+                Some(_) => Pin::new(&mut self.incoming).poll_frame(cx).map(Ok),
+            });
+            match next.await {
+                Ok(None) => break true,
+                Ok(Some(Ok(frame))) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
+                Ok(Some(Err(_))) | Err(()) => break false,
+            }
+            if bytes > BODY_DRAIN_BYTES_MAX {
+                break false;
+            }
+        };
+        connection.draining_since_ms.set(None);
+        reached_end
+    }
+}
