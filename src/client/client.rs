@@ -14,7 +14,7 @@ use ureq::unversioned::resolver::DefaultResolver;
 use crate::asynchronous::Connections;
 use crate::request::{Target, parse_error_response};
 use crate::retries::Retries;
-use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point, transport};
+use crate::{Consistency, Error, Point, Precision, Query, line, point, transport};
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,11 +150,6 @@ impl Client {
     /// Creates a query or other InfluxQL statement without sending it.
     pub fn query(&self, text: impl Into<String>) -> Query {
         Query::new(self.clone(), text.into())
-    }
-
-    /// Converts this client into an async client with the same settings.
-    pub fn asynchronous(self) -> asynchronous::Client {
-        asynchronous::Client(self)
     }
 
     pub(crate) fn connections(&self) -> &Arc<Connections> {

@@ -45,16 +45,22 @@ mod query;
 mod request;
 mod retries;
 mod row;
+mod series;
 mod transport;
+mod unwritten;
 mod value;
 mod writer;
+mod writer_options;
 
 pub use client::Client;
 pub use error::Error;
 pub use point::Point;
-pub use query::{Query, Rows, Series, SeriesParts, identifier};
+pub use query::{Query, Rows, SeriesParts, identifier};
 pub use request::{Consistency, Precision};
+pub use series::Series;
+pub use unwritten::{Unwritten, UnwrittenBatch};
 pub use value::Value;
+pub use writer::Writer;
 #[allow(deprecated, reason = "re-exports the old name for existing users")]
-pub use writer::Batching;
-pub use writer::{Unwritten, UnwrittenBatch, Writer, WriterOptions};
+pub use writer_options::Batching;
+pub use writer_options::WriterOptions;

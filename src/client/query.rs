@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::StreamDeserializer;
 use serde_json::de::IoRead;
 
-use crate::{Client, Error, Value, row};
+use crate::{Client, Error, Series, Value, row};
 
 /// Rows per response chunk, which makes a chunk a few hundred kilobytes.
 const CHUNK_ROWS: usize = 5_000;
@@ -113,20 +113,6 @@ fn parameters_json(parameters: &BTreeMap<String, Value>) -> Result<String, Error
 /// ```
 pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
-}
-
-/// Consecutive rows of one series in a query result.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub struct Series {
-    /// The measurement.
-    pub name: String,
-    /// The tags that the query groups by.
-    pub tags: BTreeMap<String, String>,
-    /// The column names.
-    pub columns: Vec<String>,
-    /// The rows. Each has one value per column, in the order of `columns`.
-    pub values: Vec<Vec<Value>>,
 }
 
 #[derive(Deserialize)]

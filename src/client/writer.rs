@@ -1,34 +1,10 @@
 //! The blocking batch writer.
 
-use std::fmt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crate::buffer::{Buffer, ErrorCallback};
-use crate::{Client, Error, Point};
-
-/// Deprecated alias of [`WriterOptions`].
-#[deprecated(note = "renamed to `WriterOptions`")]
-pub type Batching = WriterOptions;
-
-/// The batching and buffer limits of a [`Writer`].
-#[derive(Debug, Clone)]
-pub struct WriterOptions {
-    /// A batch is sent as soon as it has this many points.
-    pub points: usize,
-    /// A smaller batch is sent when its first point has waited this long.
-    pub interval: Duration,
-    /// The limit for line protocol that is queued, in flight, or out of retries. A writer without an error
-    /// callback also keeps about this much of rejected batches (at least 1 MiB) for its next flush.
-    pub buffer_bytes: usize,
-}
-
-impl Default for WriterOptions {
-    fn default() -> Self {
-        Self { points: 5_000, interval: Duration::from_secs(1), buffer_bytes: 64 << 20 }
-    }
-}
+use crate::{Client, Error, Point, Unwritten, UnwrittenBatch, WriterOptions};
 
 /// Collects points into batches and writes them in the background. It can be shared between threads.
 ///
@@ -114,50 +90,3 @@ impl Drop for Writer {
         }
     }
 }
-
-/// The batches that a writer failed to write, oldest first.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Unwritten {
-    /// Batches whose lines were not kept are combined into a last entry with an [`Error::Summary`]. Its
-    /// `lines` are empty, and its `points` are the number of points that they failed to store.
-    pub batches: Vec<UnwrittenBatch>,
-}
-
-/// A batch that was rejected or ran out of retries.
-#[derive(Debug, Clone, PartialEq)]
-pub struct UnwrittenBatch {
-    /// The batch as line protocol, which can be passed to [`Client::write_lines`].
-    pub lines: String,
-    /// The number of points in the batch.
-    pub points: usize,
-    /// The cause of the failure. After [`Error::Partial`], some of the points are stored; writing them again
-    /// is harmless.
-    pub error: Error,
-}
-
-impl UnwrittenBatch {
-    /// Returns the number of points that the server dropped, or all points if it gave no number.
-    pub(crate) fn missing_points(&self) -> usize {
-        match self.error {
-            Error::Partial { dropped: Some(dropped), .. } => dropped.min(self.points),
-            _ => self.points,
-        }
-    }
-}
-
-impl Unwritten {
-    /// Returns the number of points that were not stored. All points of a batch count unless the server
-    /// reported how many it dropped.
-    pub fn points(&self) -> usize {
-        self.batches.iter().map(UnwrittenBatch::missing_points).sum()
-    }
-}
-
-impl fmt::Display for Unwritten {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} points were not written", self.points())?;
-        self.batches.first().map_or(Ok(()), |batch| write!(f, ": {}", batch.error))
-    }
-}
-
-impl std::error::Error for Unwritten {}

@@ -47,7 +47,14 @@ pub(crate) use self::connections::Connections;
 
 /// The async version of [`crate::Client`]. Create one with [`crate::Client::asynchronous`].
 #[derive(Debug, Clone)]
-pub struct Client(pub(crate) crate::Client);
+pub struct Client(crate::Client);
+
+impl crate::Client {
+    /// Converts this client into an async client with the same settings.
+    pub fn asynchronous(self) -> Client {
+        Client(self)
+    }
+}
 
 impl Client {
     /// Checks that the server is reachable and returns its version.
