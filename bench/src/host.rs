@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use tidemark_client::{Client, Point, identifier};
 
-use crate::Target;
+use crate::target::Target;
 
 #[derive(Args)]
 pub struct Options {

@@ -20,7 +20,7 @@ const FILE_SERIES: u64 = 4_000_000;
 #[derive(Args)]
 pub struct Options {
     /// A new or empty directory in which to create `meta` and `data`.
-    folder: PathBuf,
+    directory: PathBuf,
     /// Number of series, each with one float field.
     #[arg(long, default_value_t = 1_000_000)]
     series: u64,
@@ -30,11 +30,11 @@ pub struct Options {
 }
 
 pub fn run(options: &Options) -> Result<(), String> {
-    write(options).map_err(|error| format!("{}: {error}", options.folder.display()))
+    write(options).map_err(|error| format!("{}: {error}", options.directory.display()))
 }
 
 fn write(options: &Options) -> io::Result<()> {
-    let shard = options.folder.join("data/benchmark/autogen/1");
+    let shard = options.directory.join("data/benchmark/autogen/1");
     fs::create_dir_all(&shard)?;
     let times: Vec<i64> = (0..i64::from(options.values)).map(|step| START + step * 10 * SECOND).collect();
     for (file, from) in (0..options.series).step_by(FILE_SERIES as usize).enumerate() {
@@ -66,7 +66,7 @@ fn write(options: &Options) -> io::Result<()> {
     };
     let databases = vec![database];
     let metadata = InfluxMeta { databases, last_group_id: 1, last_shard_id: 1, ..InfluxMeta::default() };
-    let meta = options.folder.join("meta");
+    let meta = options.directory.join("meta");
     fs::create_dir_all(&meta)?;
     fs::write(meta.join("meta.db"), metadata.to_bytes())
 }

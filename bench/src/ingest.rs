@@ -13,8 +13,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::client::{Client, encode};
 use crate::process::{self, Process};
 use crate::report::Report;
+use crate::target::{Dialect, Target};
 use crate::workload::{self, Body, Workload};
-use crate::{Dialect, Target};
 
 #[derive(Args)]
 pub struct Options {

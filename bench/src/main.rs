@@ -15,9 +15,10 @@ mod queries;
 mod query;
 mod report;
 mod shiftable_body;
+mod target;
 mod workload;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
 #[command(name = "tidemark-bench", version, about = "Benchmarks a server with InfluxDB's API")]
@@ -44,32 +45,6 @@ enum Command {
     Influxdb(influxdb::Options),
     /// Prints the synthetic workload as line protocol.
     Print(workload::Workload),
-}
-
-/// The server under test.
-#[derive(Args, Clone)]
-pub struct Target {
-    /// Host and port of the HTTP API.
-    #[arg(long, default_value = "127.0.0.1:8086")]
-    pub address: String,
-    /// Database to write to and query.
-    #[arg(long, default_value = "benchmark")]
-    pub database: String,
-    /// Type of server, which determines the query language and how stored points are counted.
-    #[arg(long, value_enum, default_value_t = Dialect::Influx)]
-    pub dialect: Dialect,
-    /// The server's data directory, for measuring disk usage.
-    #[arg(long)]
-    pub data_dir: Option<std::path::PathBuf>,
-    /// Name of the server in the report.
-    #[arg(long, default_value = "tidemark")]
-    pub name: String,
-}
-
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Dialect {
-    Influx,
-    Victoria,
 }
 
 fn main() {

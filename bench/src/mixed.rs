@@ -21,11 +21,12 @@ use hdrhistogram::Histogram;
 
 use crate::client::{Client, encode};
 use crate::process::{Process, set_thread_nice, stolen_ticks};
+use crate::queries;
 use crate::query::path;
 use crate::report::Report;
 use crate::shiftable_body::ShiftableBody;
+use crate::target::{Dialect, Target};
 use crate::workload::{self, Random, Workload};
-use crate::{Dialect, Target, queries};
 
 /// The number of time steps generated in memory.
 const GENERATED_STEPS: u32 = 400;

@@ -11,8 +11,8 @@ use crate::client::{Client, encode};
 use crate::process::Process;
 use crate::queries::{self, Query};
 use crate::report::round;
+use crate::target::{Dialect, Target};
 use crate::workload::{Random, Workload};
-use crate::{Dialect, Target};
 
 #[derive(Args)]
 pub struct Options {

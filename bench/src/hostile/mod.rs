@@ -19,8 +19,8 @@ use crate::client::{Client, encode};
 use crate::process::{Process, stolen_ticks};
 use crate::report::Report;
 use crate::shiftable_body::ShiftableBody;
+use crate::target::{Dialect, Target};
 use crate::workload::{self, Workload};
-use crate::{Dialect, Target};
 use statements::Hostile;
 
 /// How many bytes at each end of a response are searched for the expected strings.
