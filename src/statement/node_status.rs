@@ -161,7 +161,7 @@ impl Reports {
             "id": node.id.0, "host": display_address(node), "http": node.http_address, "this": is_local, "state": state,
         });
         let head = head.to_string();
-        format!("{},\"told\":{}}}", &head[..head.len() - 1], report.as_deref().unwrap_or("null"))
+        format!("{},\"report\":{}}}", &head[..head.len() - 1], report.as_deref().unwrap_or("null"))
     }
 
     async fn fetch_report(&self, node: NodeId, topic: Topic) -> Option<String> {

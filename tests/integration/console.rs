@@ -25,7 +25,7 @@ fn root_redirects_only_browsers_to_the_console() {
     assert!(
         page.header("content-security-policy").is_some_and(|policy| policy.starts_with("default-src 'none'"))
     );
-    let etag = page.header("etag").expect("a tag");
+    let etag = page.header("etag").expect("missing ETag header");
     assert_eq!(client.request("GET", "/ui/", &[("If-None-Match", etag)], b"").status, 304);
     assert_eq!(client.request("GET", "/ui/nothing.js", &[], b"").status, 404);
     assert_eq!(client.request("POST", "/ui/", &[], b"").status, 405);
@@ -58,7 +58,7 @@ fn console_api_reports_and_enforces_privileges() {
     assert_eq!(get_json(&client, &user, "/ui/api/health")[0]["state"], "up");
     for path in ["/ui/api/warnings", "/ui/api/statements", "/ui/api/queries"] {
         assert_eq!(client.request("GET", path, &user, b"").status, 403, "{path}");
-        assert!(get_json(&client, &root, path)[0]["told"].is_array(), "{path}");
+        assert!(get_json(&client, &root, path)[0]["report"].is_array(), "{path}");
     }
 }
 
@@ -72,20 +72,21 @@ fn console_api_reports_statements_health_and_warnings() {
         client.query("db", &format!("SELECT v FROM m WHERE host = '{host}'"));
     }
     let statements = get_json(&client, &[], "/ui/api/statements");
-    let statements = statements[0]["told"].as_array().expect("a list");
+    let statements = statements[0]["report"].as_array().expect("expected a JSON array");
     let found = statements
         .iter()
         .find(|entry| entry["text"] == "SELECT v FROM m WHERE host = ?")
-        .expect("the statement is listed");
+        .expect("the statement is not listed");
     assert_eq!((&found["calls"], &found["errors"], &found["database"]), (&3.into(), &0.into(), &"db".into()));
 
     let mut health = serde_json::Value::Null;
     wait_until("there is a sample", || {
-        health = get_json(&client, &[], "/ui/api/health")[0]["told"].take();
+        health = get_json(&client, &[], "/ui/api/health")[0]["report"].take();
         health["samples"].as_array().is_some_and(|samples| !samples.is_empty())
     });
-    let columns = health["columns"].as_array().expect("names");
-    let column_index = |name: &str| columns.iter().position(|column| column == name).expect("a column");
+    let columns = health["columns"].as_array().expect("expected a JSON array");
+    let column_index =
+        |name: &str| columns.iter().position(|column| column == name).expect("column not found");
     assert_eq!(health["sample"][1][column_index("tidemark_store_points_total")], 2);
     assert!(health["sample"][1][column_index("disk_free_bytes")].as_u64() > Some(0));
     assert_eq!(health["now"]["tidemark_store_points_total"], 2);
@@ -93,7 +94,10 @@ fn console_api_reports_statements_health_and_warnings() {
     let warnings = get_json(&client, &[], "/ui/api/warnings");
     let slow =
         |warning: &&serde_json::Value| warning["fields"]["query"] == "SELECT v FROM m WHERE host = 'c'";
-    let warning = warnings[0]["told"].as_array().and_then(|all| all.iter().find(slow)).expect("a slow query");
+    let warning = warnings[0]["report"]
+        .as_array()
+        .and_then(|all| all.iter().find(slow))
+        .expect("no slow query warning");
     assert_eq!(warning["text"], "slow query");
 }
 
@@ -108,7 +112,7 @@ fn parsing_needs_a_user_and_executes_nothing() {
     assert_eq!(parse("", "SHOW DATABASES").status, 403);
     query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     assert_eq!(parse("", "SHOW DATABASES").status, 401);
-    // The padding takes the text past the size that is parsed on the core.
+    // The padding exceeds the size limit for parsing inline on the core.
     for padding in [0, 40_000] {
         let reply = parse("Token root:x", &format!("/* {} */ DROP USER root", "x".repeat(padding)));
         assert!(reply.status == 200 && reply.body.contains(r#""effect":"destructive""#), "{reply:?}");
@@ -131,11 +135,11 @@ fn top_statements_have_examples_without_passwords() {
         "CREATE SUBSCRIPTION s ON db.none DESTINATIONS ALL 'http://u:hunter2@127.0.0.1:1'",
     );
     query(&client, &[], "db=db&rp=week", "SELECT v FROM m WHERE host = 'a'");
-    let statements = get_json(&client, &[], "/ui/api/statements")[0]["told"].take();
+    let statements = get_json(&client, &[], "/ui/api/statements")[0]["report"].take();
     assert!(!statements.to_string().contains("hunter2"), "{statements}");
     let example = serde_json::json!({ "q": "SELECT v FROM m WHERE host = 'a'", "rp": "week" });
     assert!(
-        statements.as_array().expect("a list").iter().any(|entry| entry["example"] == example),
+        statements.as_array().expect("expected a JSON array").iter().any(|entry| entry["example"] == example),
         "{statements}"
     );
 }
@@ -201,8 +205,8 @@ fn any_node_reports_health_of_all_nodes() {
     let second = Node::start_member(&member);
     let states = || {
         let nodes = get_json(&second.client(), &[], "/ui/api/health");
-        let nodes = nodes.as_array().expect("a list").clone();
-        nodes.iter().map(|node| (node["state"].clone(), node["told"]["cores"].clone())).collect::<Vec<_>>()
+        let nodes = nodes.as_array().expect("expected a JSON array").clone();
+        nodes.iter().map(|node| (node["state"].clone(), node["report"]["cores"].clone())).collect::<Vec<_>>()
     };
     wait_until("both nodes are reported as up", || {
         states() == [("up".into(), 1.into()), ("up".into(), 1.into())]

@@ -216,7 +216,7 @@ export function parseExact(json: string) {
   return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
 }
 
-/** What the server's parser found in a query. The fields are documented in `src/http/console/parse.rs`. */
+/** The server's analysis of a query. The fields are documented in `src/http/console/parse.rs`. */
 export type Parsed = {
   effect: 'read' | 'change' | 'destructive'
   hasSecret: boolean
@@ -230,9 +230,9 @@ export const parseQuery = (q: string, params: object, signal: AbortSignal) =>
   fetchJson<Parsed>('parse', { method: 'POST', body: queryBody(q, { params }), signal })
 
 /** Runs a query and returns one column as strings. */
-export async function queryColumn(q: string, db?: string, at = 0): Promise<string[]> {
+export async function queryColumn(q: string, db?: string, columnIndex = 0): Promise<string[]> {
   const result = await query(q, { db })
-  return result.series.flatMap(series => series.values.map(row => String(row[at])))
+  return result.series.flatMap(series => series.values.map(row => String(row[columnIndex])))
 }
 
 /** Returns the rows of a result as objects that include the series name, tags and statement ID. */

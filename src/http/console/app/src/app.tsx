@@ -109,7 +109,9 @@ const Icon = ({ path }: { path: string }) => (
 )
 
 function Navigation({ page }: { page: string }) {
-  const shown = Object.entries(PAGES).filter(([, { isAdminOnly }]) => !isAdminOnly || session.value?.admin)
+  const visiblePages = Object.entries(PAGES).filter(
+    ([, { isAdminOnly }]) => !isAdminOnly || session.value?.admin,
+  )
   return (
     <nav aria-label="Pages">
       <a class="logo wide-only" href="#explore" aria-label="Tidemark home">
@@ -118,7 +120,7 @@ function Navigation({ page }: { page: string }) {
           <path d="M4 19c4-8 8-8 12 0s8 8 12 0" fill="none" stroke="var(--on-accent)" stroke-width="3" />
         </svg>
       </a>
-      {shown.map(([key, { name, icon }]) => (
+      {visiblePages.map(([key, { name, icon }]) => (
         <a href={link({ page: key })} aria-current={key === page ? 'page' : undefined}>
           <Icon path={icon} />
           {name}

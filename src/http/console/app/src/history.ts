@@ -3,7 +3,7 @@ import { signal } from '@preact/signals'
 
 export type HistoryEntry = { q: string; db: string; rp?: string; at: number }
 /** `user` is null if authentication is off. */
-type Stored = { user: string | null; entries: HistoryEntry[] }
+type StoredHistory = { user: string | null; entries: HistoryEntry[] }
 
 const KEY = 'tidemark-queries'
 const ENTRIES_MAX = 100
@@ -15,7 +15,7 @@ let owner: string | null = null
 /** Returns the stored entries if they belong to the current user. */
 function read(): HistoryEntry[] {
   try {
-    const parsed: Stored | HistoryEntry[] = JSON.parse(localStorage.getItem(KEY) ?? '[]')
+    const parsed: StoredHistory | HistoryEntry[] = JSON.parse(localStorage.getItem(KEY) ?? '[]')
     // Older releases stored a plain array without an owner.
     const { user, entries } = Array.isArray(parsed) ? { user: null, entries: parsed } : parsed
     return user === owner ? entries : []
@@ -37,7 +37,8 @@ export function addToHistory(query: Omit<HistoryEntry, 'at'>) {
     ({ q, db, rp }) => q !== query.q || db !== query.db || (rp ?? '') !== (query.rp ?? ''),
   )
   queryHistory.value = [{ ...query, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)
-  localStorage.setItem(KEY, JSON.stringify({ user: owner, entries: queryHistory.value } satisfies Stored))
+  const stored: StoredHistory = { user: owner, entries: queryHistory.value }
+  localStorage.setItem(KEY, JSON.stringify(stored))
 }
 
 export function clearHistory() {

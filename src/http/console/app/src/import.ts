@@ -43,14 +43,14 @@ export class ExportParser {
 }
 
 /** Yields chunks of complete lines, each with the number of file bytes read so far. */
-export async function* readChunks(file: File): AsyncGenerator<{ text: string; read: number }> {
+export async function* readChunks(file: File): AsyncGenerator<{ text: string; bytesRead: number }> {
   const magic = new Uint8Array(await file.slice(0, 2).arrayBuffer())
   const isGzip = magic[0] === 0x1f && magic[1] === 0x8b
-  let read = 0
+  let bytesRead = 0
   const counted = file.stream().pipeThrough(
     new TransformStream<Uint8Array, Uint8Array>({
       transform(chunk, out) {
-        read += chunk.length
+        bytesRead += chunk.length
         out.enqueue(chunk)
       },
     }),
@@ -70,8 +70,8 @@ export async function* readChunks(file: File): AsyncGenerator<{ text: string; re
     text += value
     const end = text.length >= CHUNK_BYTES ? text.lastIndexOf('\n') : -1
     if (end < 0) continue
-    yield { text: text.slice(0, end), read }
+    yield { text: text.slice(0, end), bytesRead }
     text = text.slice(end + 1)
   }
-  if (text) yield { text, read }
+  if (text) yield { text, bytesRead }
 }

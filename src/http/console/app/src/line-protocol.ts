@@ -24,7 +24,7 @@ export function splitLines(text: string): { line: number; text: string }[] {
 
 /** Returns the reason why a line is invalid, or `null` if it looks valid. */
 export function validateLine(line: string): string | null {
-  const [head, fields, time, ...more] = split(line.trimStart(), ' ').filter(part => part !== '')
+  const [head, fields, time, ...extra] = split(line.trimStart(), ' ').filter(part => part !== '')
   if (!fields) return 'missing fields; expected measurement,tag=value field=value timestamp'
   const [measurement, ...tags] = split(head, ',')
   if (!measurement) return 'missing measurement'
@@ -39,7 +39,7 @@ export function validateLine(line: string): string | null {
       return `invalid field value "${value.join('=')}"; strings need double quotes, and integers end with i`
   }
   if (time !== undefined && !/^-?\d+$/.test(time)) return `invalid timestamp "${time}"; expected an integer`
-  return more.length ? 'too many spaces; escape spaces in names as "\\ "' : null
+  return extra.length ? 'too many spaces; escape spaces in names as "\\ "' : null
 }
 
 export const invalidLines = (text: string): InvalidLine[] =>
@@ -61,12 +61,12 @@ export function withTimestamp(line: string, ms: number, precision: string): stri
 }
 
 /** Splits at each separator that is neither escaped nor inside quotes. */
-function split(text: string, at: string): string[] {
+function split(text: string, separator: string): string[] {
   const parts = ['']
   let isQuoted = false
   for (let i = 0; i < text.length; i++) {
     if (text[i] === '\\' && i + 1 < text.length) parts[parts.length - 1] += text[i] + text[++i]
-    else if (text[i] === at && !isQuoted) parts.push('')
+    else if (text[i] === separator && !isQuoted) parts.push('')
     else {
       if (text[i] === '"') isQuoted = !isQuoted
       parts[parts.length - 1] += text[i]

@@ -44,50 +44,49 @@ export function toChartData(series: Series[], isDark: boolean): ChartData | null
     for (const [key, value] of Object.entries(tags ?? {}))
       if (value !== series[0].tags?.[key]) varyingTags.add(key)
   const hasNames = new Set(series.map(entry => entry.name)).size > 1
-  const tables: { x: number[]; lines: Line[] }[] = []
+  const groups: { x: number[]; lines: Line[] }[] = []
   for (const entry of series) {
     if (entry.columns[0] !== 'time') continue
-    const numeric = entry.columns
+    const numericColumns = entry.columns
       .map((_, at) => at)
       .slice(1)
       .filter(at => entry.values.some(row => typeof row[at] === 'number'))
-    if (!numeric.length) continue
+    if (!numericColumns.length) continue
     const tags = Object.entries(entry.tags ?? {})
       .filter(([key]) => varyingTags.has(key))
       .map(([, value]) => value || '(none)')
       .join(' · ')
-    const [x, columns] = toColumns(entry.values, numeric)
-    tables.push({
+    const [x, columns] = toColumns(entry.values, numericColumns)
+    groups.push({
       x,
-      lines: numeric.map((at, index) => {
-        const label = [hasNames && entry.name, tags, (numeric.length > 1 || !tags) && entry.columns[at]]
-          .filter(Boolean)
-          .join(' · ')
+      lines: numericColumns.map((at, index) => {
+        const column = (numericColumns.length > 1 || !tags) && entry.columns[at]
+        const label = [hasNames && entry.name, tags, column].filter(Boolean).join(' · ')
         return { label, values: columns[index], segments: [], color: '', ...summary(columns[index]) }
       }),
     })
   }
-  if (!tables.length) return null
-  const all = tables.flatMap(table => table.lines)
-  const shown =
-    all.length > LINES_MAX
-      ? new Set([...all].sort((a, b) => (b.last ?? -Infinity) - (a.last ?? -Infinity)).slice(0, TOP_LINES))
+  if (!groups.length) return null
+  const allLines = groups.flatMap(group => group.lines)
+  const topLines =
+    allLines.length > LINES_MAX
+      ? new Set([...allLines].sort((a, b) => (b.last ?? -Infinity) - (a.last ?? -Infinity)).slice(0, TOP_LINES))
       : null
-  const visibleTables = shown
-    ? tables
-        .map(({ x, lines }) => ({ x, lines: lines.filter(line => shown.has(line)) }))
-        .filter(table => table.lines.length)
-    : tables
-  const lines = visibleTables.flatMap(table => table.lines)
+  const visibleGroups = topLines
+    ? groups
+        .map(({ x, lines }) => ({ x, lines: lines.filter(line => topLines.has(line)) }))
+        .filter(group => group.lines.length)
+    : groups
+  const lines = visibleGroups.flatMap(group => group.lines)
   lines.forEach((line, at) => (line.color = COLORS[at % COLORS.length][isDark ? 1 : 0]))
-  const x = alignTimes(visibleTables, lines)
+  const x = alignTimes(visibleGroups, lines)
   for (const line of lines) line.segments = splitAtGaps(x, line.values)
-  return { x, lines, omitted: all.length - lines.length }
+  return { x, lines, omitted: allLines.length - lines.length }
 }
 
-function toColumns(rows: Value[][], numeric: number[]): [number[], (number | null)[][]] {
+function toColumns(rows: Value[][], numericColumns: number[]): [number[], (number | null)[][]] {
   const x = rows.map(row => toEpochMs(row[0] as number | string) / 1000)
-  const columns = numeric.map(at => rows.map(row => (typeof row[at] === 'number' ? row[at] : null)))
+  const columns = numericColumns.map(at => rows.map(row => (typeof row[at] === 'number' ? row[at] : null)))
   if (x.length > 1 && x[0] > x[x.length - 1]) {
     x.reverse()
     columns.forEach(column => column.reverse())
@@ -112,9 +111,9 @@ function summary(values: (number | null)[]) {
 /**
  * Aligns all lines to one time axis and returns it. `GROUP BY time()` results are usually aligned already.
  */
-function alignTimes(tables: { x: number[]; lines: Line[] }[], lines: Line[]): number[] {
-  const first = tables[0].x
-  const isSame = tables.every(
+function alignTimes(groups: { x: number[]; lines: Line[] }[], lines: Line[]): number[] {
+  const first = groups[0].x
+  const isSame = groups.every(
     ({ x }) =>
       x.length === first.length &&
       x[0] === first[0] &&
@@ -123,7 +122,7 @@ function alignTimes(tables: { x: number[]; lines: Line[] }[], lines: Line[]): nu
   )
   if (isSame) return first
   const [x, ...columns] = uPlot.join(
-    tables.map(table => [table.x, ...table.lines.map(line => line.values)] as uPlot.AlignedData),
+    groups.map(group => [group.x, ...group.lines.map(line => line.values)] as uPlot.AlignedData),
   )
   lines.forEach((line, at) => (line.values = columns[at] as (number | null)[]))
   return x as number[]

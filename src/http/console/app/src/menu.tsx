@@ -16,8 +16,8 @@ export function Menu(props: MenuProps) {
   return (
     <details
       class={`menu ${props.class ?? ''}`}
-      ref={found => {
-        element = found
+      ref={details => {
+        element = details
       }}
       onFocusOut={event => {
         if (!event.currentTarget.contains(event.relatedTarget as Node)) event.currentTarget.open = false

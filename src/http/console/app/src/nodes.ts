@@ -1,18 +1,18 @@
 // Fetches data that each node of the cluster reports about itself.
 import { fetchJson } from './api'
 
-/** `told` is the node's payload, or null if it did not respond. The server defines these keys. */
+/** `report` is null if the node did not respond. The server defines these keys. */
 export type NodeResponse<T> = {
   id: number
   host: string
   http: string
   this: boolean
   state: 'up' | 'late' | 'silent'
-  told: T | null
+  report: T | null
 }
 
 /** Fetches a list from every node and returns all items, each with its node. */
 export async function fromAllNodes<T>(endpoint: string): Promise<(T & { node: NodeResponse<T[]> })[]> {
   const nodes = await fetchJson<NodeResponse<T[]>[]>(endpoint)
-  return nodes.flatMap(node => (node.told ?? []).map(item => ({ ...item, node })))
+  return nodes.flatMap(node => (node.report ?? []).map(item => ({ ...item, node })))
 }

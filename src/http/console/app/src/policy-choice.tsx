@@ -10,26 +10,26 @@ import { databases, hasPrivilege } from './session'
  * privilege.
  */
 function usePolicies(db: string): Policy[] {
-  const [loaded, setLoaded] = useState<{ db: string; all: Policy[] }>({ db, all: [] })
+  const [loaded, setLoaded] = useState<{ db: string; allPolicies: Policy[] }>({ db, allPolicies: [] })
   useEffect(() => {
     let isCurrent = true
     if (databases.value?.includes(db) && hasPrivilege('READ', db))
       policies(db).then(
-        all => isCurrent && setLoaded({ db, all }),
+        allPolicies => isCurrent && setLoaded({ db, allPolicies }),
         () => {},
       )
     return () => {
       isCurrent = false
     }
   }, [db, databases.value])
-  return loaded.db === db ? loaded.all : []
+  return loaded.db === db ? loaded.allPolicies : []
 }
 
 /** Renders the policy selector, or nothing if there is only the default policy. */
 export function PolicyPicker({ db, rp, onChange }: { db: string; rp: string; onChange(rp: string): void }) {
-  const all = usePolicies(db)
-  const defaultName = all.find(policy => policy.isDefault)?.name
-  const others = [...new Set([...all.map(policy => policy.name), rp])].filter(
+  const allPolicies = usePolicies(db)
+  const defaultName = allPolicies.find(policy => policy.isDefault)?.name
+  const others = [...new Set([...allPolicies.map(policy => policy.name), rp])].filter(
     name => name && name !== defaultName,
   )
   if (!others.length) return null
@@ -52,11 +52,11 @@ export function PolicyPicker({ db, rp, onChange }: { db: string; rp: string; onC
 
 /** Links from an empty view to the other retention policies that have data. */
 export function OtherPolicies({ db, rp }: { db: string; rp: string }) {
-  const all = usePolicies(db)
-  const [found, setFound] = useState<string[]>([])
+  const allPolicies = usePolicies(db)
+  const [policiesWithData, setPoliciesWithData] = useState<string[]>([])
   useEffect(() => {
-    setFound([])
-    const others = all
+    setPoliciesWithData([])
+    const others = allPolicies
       .filter(policy => (rp ? policy.name !== rp : !policy.isDefault))
       .map(policy => policy.name)
     if (!others.length) return
@@ -65,16 +65,16 @@ export function OtherPolicies({ db, rp }: { db: string; rp: string }) {
       .map(name => `SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(name)} LIMIT 1`)
       .join('; ')
     query(q, { signal: controller.signal, isReadOnly: true }).then(
-      result => setFound(result.series.map(series => others[series.statement!])),
+      result => setPoliciesWithData(result.series.map(series => others[series.statement!])),
       () => {},
     )
     return () => controller.abort()
-  }, [db, rp, JSON.stringify(all)])
-  if (!found.length) return null
+  }, [db, rp, JSON.stringify(allPolicies)])
+  if (!policiesWithData.length) return null
   return (
     <p class="notice">
       Other retention policies have data:
-      {found.map(name => (
+      {policiesWithData.map(name => (
         <>
           {' '}
           <button class="link" onClick={() => navigate({ db, rp: name })}>

@@ -22,7 +22,7 @@ export function Preview({ db, rp, measurement, params, onSelect }: PreviewProps)
   useEffect(() => {
     const controller = new AbortController()
     loadPreview(db, rp, measurement, params(), controller.signal).then(
-      found => (typeof found === 'string' ? setMessage(found) : setFields(found)),
+      result => (typeof result === 'string' ? setMessage(result) : setFields(result)),
       error => controller.signal.aborted || setMessage(error.message),
     )
     return () => controller.abort()

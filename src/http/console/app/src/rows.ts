@@ -64,6 +64,8 @@ export function toJson(series: Series[], rowsMax: number): string {
     if (!statements.has(statement)) statements.set(statement, [])
     statements.get(statement)!.push(`{${head}, "values": ${list(rows, '    ')}}`)
   }
-  const results = [...statements].map(([id, all]) => `{"statement_id": ${id}, "series": ${list(all, '  ')}}`)
+  const results = [...statements].map(
+    ([id, seriesJson]) => `{"statement_id": ${id}, "series": ${list(seriesJson, '  ')}}`,
+  )
   return `{"results": ${list(results, '')}}`
 }

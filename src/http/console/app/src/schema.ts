@@ -38,10 +38,10 @@ async function fetchSchema(db: string, rp: string, search: string): Promise<Sche
     `SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(policy)}${filter} LIMIT ${MEASUREMENTS_MAX + 1}`,
     db,
   )
-  const shown = names.slice(0, MEASUREMENTS_MAX)
+  const firstNames = names.slice(0, MEASUREMENTS_MAX)
   return {
-    measurements: shown.length ? await describe(db, rp, shown) : {},
-    hasMore: names.length > shown.length,
+    measurements: firstNames.length ? await describe(db, rp, firstNames) : {},
+    hasMore: names.length > firstNames.length,
   }
 }
 
@@ -55,14 +55,14 @@ export async function describe(
     query('SHOW FIELD KEYS' + from, { db, rp }),
     query('SHOW TAG KEYS' + from, { db, rp }),
   ])
-  const all: Record<string, Measurement> = Object.fromEntries(
+  const measurements: Record<string, Measurement> = Object.fromEntries(
     names.map(name => [name, { fields: {}, tags: [] }]),
   )
   for (const series of fields.series)
-    if (all[series.name]) all[series.name].fields = Object.fromEntries(series.values)
+    if (measurements[series.name]) measurements[series.name].fields = Object.fromEntries(series.values)
   for (const series of tags.series)
-    if (all[series.name]) all[series.name].tags = series.values.map(row => String(row[0]))
-  return all
+    if (measurements[series.name]) measurements[series.name].tags = series.values.map(row => String(row[0]))
+  return measurements
 }
 
 /** Builds a query that plots a field, grouped by the given tags. */

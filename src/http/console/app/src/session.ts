@@ -42,7 +42,7 @@ export async function loadSession() {
   // The user may have logged out while the request was in flight.
   if (!current || authHeader.value !== credentials) return
   // Another user has logged in after the previous user's credentials stopped working.
-  if (session.value && session.value.user !== current.user && !session.value.wantsAdmin) return restart()
+  if (session.value && session.value.user !== current.user && !session.value.wantsAdmin) return resetSession()
   openHistory(current.user)
   session.value = current
   needsLogin.value = false
@@ -50,16 +50,16 @@ export async function loadSession() {
 }
 
 export async function loadDatabases() {
-  const all = await queryColumn('SHOW DATABASES').catch(() => null)
-  if (all)
+  const names = await queryColumn('SHOW DATABASES').catch(() => null)
+  if (names)
     databases.value = [
-      ...all.filter(name => name !== session.value?.monitor),
-      ...all.filter(name => name === session.value?.monitor),
+      ...names.filter(name => name !== session.value?.monitor),
+      ...names.filter(name => name === session.value?.monitor),
     ]
 }
 
 /** Reloads the console at its home URL, so that no cache, result or pending request outlives a session. */
-function restart() {
+function resetSession() {
   clearHistory()
   authHeader.value = session.value = databases.value = null
   needsLogin.value = false
@@ -69,17 +69,17 @@ function restart() {
 
 export function logOut() {
   sessionStorage.removeItem('tidemark-login')
-  restart()
+  resetSession()
 }
 
 const THEME_KEY = 'tidemark-theme'
-const system = matchMedia('(prefers-color-scheme: dark)')
+const prefersDark = matchMedia('(prefers-color-scheme: dark)')
 const savedTheme = () => localStorage.getItem(THEME_KEY)
 
 /** Follows the system theme until the user selects one. */
-export const isDark = signal(savedTheme() ? savedTheme() === 'dark' : system.matches)
-system.addEventListener('change', () => {
-  if (!savedTheme()) isDark.value = system.matches
+export const isDark = signal(savedTheme() ? savedTheme() === 'dark' : prefersDark.matches)
+prefersDark.addEventListener('change', () => {
+  if (!savedTheme()) isDark.value = prefersDark.matches
 })
 effect(() => void (document.documentElement.dataset.theme = isDark.value ? 'dark' : 'light'))
 
@@ -93,16 +93,16 @@ export function toggleTheme() {
  * localhost.
  */
 export function copyToClipboard(text: string, label: string) {
-  const done = () => showToast(`${label} copied`)
+  const onCopied = () => showToast(`${label} copied`)
   if (navigator.clipboard)
     return void navigator.clipboard
       .writeText(text)
-      .then(done, () => showToast('The browser denied access to the clipboard.'))
+      .then(onCopied, () => showToast('The browser denied access to the clipboard.'))
   const area = Object.assign(document.createElement('textarea'), { value: text })
   document.body.append(area)
   area.select()
   const isCopied = document.execCommand('copy')
   area.remove()
-  if (isCopied) done()
+  if (isCopied) onCopied()
   else showToast('The browser denied access to the clipboard.')
 }

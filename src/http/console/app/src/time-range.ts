@@ -71,10 +71,10 @@ export function parseRange(
   isUtc: boolean,
   now = Date.now(),
 ): { from: string; to: string } | null {
-  const [start, end = 'now', ...more] = text.trim().split(/\s+(?:to|until|–|-(?=\s+(?:\d{4}-|now)))\s+/i)
+  const [start, end = 'now', ...extra] = text.trim().split(/\s+(?:to|until|–|-(?=\s+(?:\d{4}-|now)))\s+/i)
   const from = (end === 'now' && parseDuration(start.replace(/^last\s*/i, ''))) || parseTime(start, isUtc)
   const to = parseTime(end, isUtc)
-  return from && to && !more.length && resolveTime(from, now) < resolveTime(to, now) ? { from, to } : null
+  return from && to && !extra.length && resolveTime(from, now) < resolveTime(to, now) ? { from, to } : null
 }
 
 const STEPS = [

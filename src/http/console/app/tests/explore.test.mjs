@@ -12,7 +12,7 @@ import {
 } from './support.mjs'
 import { cpuPoints } from './data.mjs'
 
-let server, empty, page
+let server, emptyServer, page
 const withPage = test => screenshotOnFailure(() => page, test)
 const exploreUrl = (q, extraParams = '') =>
   `ui/#explore?db=telegraf&from=now-6h${extraParams}&q=${encodeURIComponent(q)}`
@@ -20,12 +20,12 @@ const BY_REGION =
   'SELECT mean(usage_user) FROM cpu WHERE time >= $from AND time < $to GROUP BY time($step), region'
 
 before(async () => {
-  ;[server, empty] = await Promise.all([startServer(), startServer()])
+  ;[server, emptyServer] = await Promise.all([startServer(), startServer()])
   await server.query('CREATE DATABASE telegraf')
   assert.deepEqual(await server.write('telegraf', cpuPoints(20, 6)), { status: 204, text: '' })
 })
 after(async () => {
-  await Promise.all([server?.remove(), empty?.remove()])
+  await Promise.all([server?.remove(), emptyServer?.remove()])
   await closeBrowser()
 })
 
@@ -33,7 +33,7 @@ test(
   'an empty server shows its first chart after one click',
   withPage(async () => {
     page = await openPage({ extraHTTPHeaders: { Accept: 'text/html' } })
-    await page.goto(empty.url)
+    await page.goto(emptyServer.url)
     await page.getByText('No data yet').waitFor()
     await page.getByRole('button', { name: 'Write sample data' }).click()
     await page.locator('.u-over').waitFor()
@@ -155,7 +155,7 @@ async function openChart(...target) {
   await page.evaluate(() => new Promise(requestAnimationFrame))
 }
 
-const OLD = Date.parse('2020-01-01T00:00Z')
+const OLD_TIME_MS = Date.parse('2020-01-01T00:00Z')
 
 test(
   'rows outside the picker range are plotted and zoomable',
@@ -164,7 +164,7 @@ test(
     const minutes = Array.from({ length: 100 }, (_, at) => at).filter(at => at < 40 || at > 65)
     await server.write(
       'old',
-      minutes.map(at => `m v=${at % 7} ${OLD + at * 60_000}`).join('\n'),
+      minutes.map(at => `m v=${at % 7} ${OLD_TIME_MS + at * 60_000}`).join('\n'),
       '&precision=ms',
     )
     await openChart('old', 'SELECT * FROM m LIMIT 100')
@@ -180,7 +180,7 @@ test(
 test(
   'an outage is drawn as a gap',
   withPage(async () => {
-    const range = `&from=${OLD}&to=${OLD + 100 * 60_000}`
+    const range = `&from=${OLD_TIME_MS}&to=${OLD_TIME_MS + 100 * 60_000}`
     await openChart(
       'old',
       'SELECT mean(v) FROM m WHERE time >= $from AND time < $to GROUP BY time($step) FILL(none)',
@@ -394,7 +394,7 @@ const PAGES = [
 test(
   'all pages pass accessibility checks in both themes',
   withPage(async () => {
-    const found = []
+    const problems = []
     for (const colorScheme of ['light', 'dark']) {
       page = await openPage({ colorScheme })
       for (const [target, readySelector] of PAGES) {
@@ -402,9 +402,9 @@ test(
         await page.locator(readySelector).first().waitFor()
         // The themes differ only in color, so check only contrast in the dark theme.
         const rules = colorScheme === 'dark' ? ['color-contrast'] : undefined
-        found.push(...(await accessibilityProblems(page, `${target}, ${colorScheme}`, rules)))
+        problems.push(...(await accessibilityProblems(page, `${target}, ${colorScheme}`, rules)))
       }
     }
-    assert.deepEqual(found, [])
+    assert.deepEqual(problems, [])
   }),
 )

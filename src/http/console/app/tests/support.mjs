@@ -148,8 +148,8 @@ const WCAG = ['wcag2a', 'wcag2aa', 'wcag21aa', 'wcag22aa']
 export async function accessibilityProblems(page, name, rules = WCAG) {
   // Inject axe through the debugger, because the Content Security Policy blocks script tags.
   await page.evaluate(AXE)
-  const found = await page.evaluate(runOnly => axe.run({ runOnly }), rules)
-  return found.violations.map(
+  const results = await page.evaluate(runOnly => axe.run({ runOnly }), rules)
+  return results.violations.map(
     rule => `${name}: ${rule.id} ×${rule.nodes.length}: ${rule.nodes[0].html.slice(0, 160)}`,
   )
 }

@@ -67,7 +67,7 @@ export function Explore() {
   const [failure, setFailure] = useState<{ q: string; message: string } | null>(null)
   /** A modifying statement that came from the URL and waits for the user to click Run. */
   const [blockedQuery, setBlockedQuery] = useState('')
-  const [rows, setRows] = useState<number | null>(null)
+  const [loadedRows, setLoadedRows] = useState<number | null>(null)
   const [plan, setPlan] = useState('')
   const [isTreeOpen, setTreeOpen] = useState(false)
   const container = useRef<HTMLDivElement>(null)
@@ -109,7 +109,7 @@ export function Explore() {
   ): Promise<T | undefined> {
     inFlight.current?.abort()
     const controller = (inFlight.current = new AbortController())
-    if (trigger !== 'refresh') setRows(0)
+    if (trigger !== 'refresh') setLoadedRows(0)
     try {
       return await work(controller.signal)
     } catch (error) {
@@ -117,7 +117,7 @@ export function Explore() {
     } finally {
       if (inFlight.current === controller) {
         inFlight.current = undefined
-        setRows(null)
+        setLoadedRows(null)
       }
     }
   }
@@ -144,7 +144,7 @@ export function Explore() {
         signal,
         isReadOnly: parsed.effect === 'read',
         hasExactTimes: !/\btime\s*\(/i.test(q),
-        onRows: trigger === 'refresh' ? undefined : setRows,
+        onRows: trigger === 'refresh' ? undefined : setLoadedRows,
       })
       setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
       // A refresh keeps the error of a query that is still being edited.
@@ -175,10 +175,10 @@ export function Explore() {
     // The tree filters a fully loaded schema locally.
     if (!db || (search && fullyLoadedScope.current === scope)) return
     let isCurrent = true
-    const show = (found: Schema) => {
+    const show = (loaded: Schema) => {
       if (!isCurrent) return
-      if (!search) fullyLoadedScope.current = found.hasMore ? '' : scope
-      setLoadedSchema(found)
+      if (!search) fullyLoadedScope.current = loaded.hasMore ? '' : scope
+      setLoadedSchema(loaded)
     }
     const timer = setTimeout(
       () => schema(db, rp, search).then(show, () => show(NO_SCHEMA)),
@@ -202,7 +202,7 @@ export function Explore() {
 
   const interval = lastRun?.parsed.effect === 'read' ? refreshMs() : undefined
   // A query with a password in a comment is not in the URL, so refresh it from the last run.
-  const refreshed = lastRun && hasSecretInComment(lastRun.q) ? lastRun.q : q
+  const refreshQuery = lastRun && hasSecretInComment(lastRun.q) ? lastRun.q : q
   useEffect(() => {
     if (!interval) return
     // A tick is skipped while a request is in flight, so slow queries do not pile up.
@@ -211,11 +211,11 @@ export function Explore() {
         document.hidden ||
         inFlight.current ||
         submittedQuery.current !== null ||
-        execute(refreshed, 'refresh'),
+        execute(refreshQuery, 'refresh'),
       interval,
     )
     return () => clearInterval(timer)
-  }, [interval, refreshed, from, to, db, rp])
+  }, [interval, refreshQuery, from, to, db, rp])
 
   const loadAndRun = (q: string) => {
     setEditorText(q)
@@ -269,8 +269,8 @@ export function Explore() {
     )
   }
 
-  const awaitsRun = Boolean(q) && text === q && blockedQuery === q && rows === null && !error
-  const isBlank = !lastRun && !error && !q && rows === null
+  const awaitsRun = Boolean(q) && text === q && blockedQuery === q && loadedRows === null && !error
+  const isBlank = !lastRun && !error && !q && loadedRows === null
   const names = Object.keys(loadedSchema.measurements)
   return (
     <div class="explore">
@@ -323,7 +323,7 @@ export function Explore() {
           <button class="ghost wide-only" onClick={explain} disabled={!text.trim()}>
             Explain
           </button>
-          {rows === null ? (
+          {loadedRows === null ? (
             <button class="main" onClick={() => run()}>
               Run <kbd>Ctrl ↵</kbd>
             </button>
@@ -332,7 +332,7 @@ export function Explore() {
               class="main stop"
               onClick={() => {
                 inFlight.current?.abort()
-                setRows(null)
+                setLoadedRows(null)
               }}
             >
               Stop
@@ -361,9 +361,9 @@ export function Explore() {
             {plan}
           </pre>
         )}
-        {rows !== null && rows > 0 && (
+        {loadedRows !== null && loadedRows > 0 && (
           <p class="dim" role="status">
-            {rows.toLocaleString('en')} rows loaded
+            {loadedRows.toLocaleString('en')} rows loaded
           </p>
         )}
         {lastRun && (

@@ -35,14 +35,14 @@ export class MetricHistory {
     private samples: Sample[],
   ) {}
 
-  private at = (name: string) => this.columns.indexOf(name)
+  private columnIndex = (name: string) => this.columns.indexOf(name)
 
   /** Returns the time of each value that `rate` and `meanLatency` return. */
   times = () => this.pairs((_, [now]) => now)
 
   /** Returns the combined per-second rate of the named counters. */
   rate(...names: string[]): number[] {
-    const indexes = names.map(this.at)
+    const indexes = names.map(this.columnIndex)
     return this.pairs(
       ([before, from], [now, to]) =>
         indexes.reduce((sum, at) => sum + Math.max(0, to[at] - from[at]), 0) /
@@ -52,7 +52,7 @@ export class MetricHistory {
 
   /** Returns the mean latency in milliseconds, given a nanosecond counter and a call counter. */
   meanLatency(ns: string, calls: string): number[] {
-    const [time, count] = [this.at(ns), this.at(calls)]
+    const [time, count] = [this.columnIndex(ns), this.columnIndex(calls)]
     return this.pairs(([, from], [, to]) =>
       to[count] > from[count] ? (to[time] - from[time]) / (to[count] - from[count]) / 1e6 : 0,
     )
@@ -65,7 +65,7 @@ export class MetricHistory {
   timeUntilZero(name: string): number | null {
     const [first, last] = [this.samples[0], this.samples.at(-1)]
     if (!first || !last || last[0] - first[0] < FORECAST_AFTER_MS) return null
-    const at = this.at(name)
+    const at = this.columnIndex(name)
     const decrease = first[1][at] - last[1][at]
     return decrease > 0 ? (last[1][at] / decrease) * (last[0] - first[0]) : null
   }
@@ -84,7 +84,7 @@ function useNodes(): { nodes: Node[]; historyOf: (node: Node) => MetricHistory; 
     try {
       const times = [...samplesByNode.current.values()].map(samples => samples.at(-1)?.[0] ?? 0)
       const responses = await fetchJson<Node[]>('health?since=' + (times.length ? Math.min(...times) : 0))
-      for (const { id, told: health } of responses) {
+      for (const { id, report: health } of responses) {
         if (!health) continue
         const before = samplesByNode.current.get(id) ?? []
         const last = before.at(-1)?.[0] ?? 0
@@ -101,29 +101,32 @@ function useNodes(): { nodes: Node[]; historyOf: (node: Node) => MetricHistory; 
     }
   })
   const historyOf = (node: Node) =>
-    new MetricHistory(node.told!.columns, [...(samplesByNode.current.get(node.id) ?? []), node.told!.sample])
+    new MetricHistory(node.report!.columns, [
+      ...(samplesByNode.current.get(node.id) ?? []),
+      node.report!.sample,
+    ])
   return { nodes, historyOf, error }
 }
 
 /** Sorts unreachable nodes first, then unhealthy ones, then slow ones, and then by least free disk space. */
 function compareBySeverity(a: Node, b: Node): number {
-  const severity = ({ state, told }: Node) =>
-    state === 'silent' ? 3 : told!.troubles.length ? 2 : state === 'late' ? 1 : 0
-  const free = ({ told }: Node) => told?.sample[1].at(-1) ?? 0
-  return severity(b) - severity(a) || free(a) - free(b) || a.id - b.id
+  const severity = ({ state, report }: Node) =>
+    state === 'silent' ? 3 : report!.troubles.length ? 2 : state === 'late' ? 1 : 0
+  const freeBytes = ({ report }: Node) => report?.sample[1].at(-1) ?? 0
+  return severity(b) - severity(a) || freeBytes(a) - freeBytes(b) || a.id - b.id
 }
 
 export function HealthPage() {
   const { nodes, historyOf, error } = useNodes()
   const sorted = [...nodes].sort(compareBySeverity)
-  const shown =
+  const selectedNode =
     nodes.find(node => String(node.id) === route.value.node) ??
     (nodes.length === 1 ? nodes[0] : nodes.find(node => node.this))
   const problems = sorted.flatMap(node => {
-    const where = nodes.length > 1 ? `${node.host}: ` : ''
+    const prefix = nodes.length > 1 ? `${node.host}: ` : ''
     return node.state === 'silent'
-      ? [`${where}unreachable`]
-      : node.told!.troubles.map(problem => where + problem)
+      ? [`${prefix}unreachable`]
+      : node.report!.troubles.map(problem => prefix + problem)
   })
   return (
     <div class="page">
@@ -153,8 +156,8 @@ export function HealthPage() {
           </ul>
         </section>
       )}
-      {nodes.length > 1 && <Nodes nodes={sorted} historyOf={historyOf} selected={shown?.id} />}
-      {shown?.told && <NodeHealth node={shown} history={historyOf(shown)} />}
+      {nodes.length > 1 && <Nodes nodes={sorted} historyOf={historyOf} selected={selectedNode?.id} />}
+      {selectedNode?.report && <NodeHealth node={selectedNode} history={historyOf(selectedNode)} />}
       {session.value?.admin && <Warnings isCluster={nodes.length > 1} />}
     </div>
   )
@@ -199,15 +202,15 @@ function Nodes({
           </thead>
           <tbody>
             {nodes.map(node => {
-              const { told } = node
-              const history = told && historyOf(node)
+              const { report } = node
+              const history = report && historyOf(node)
               return (
                 <tr key={node.id} class={node.id === selected ? 'selected' : ''}>
                   <td>
                     <button
                       class="link"
                       aria-pressed={node.id === selected}
-                      disabled={!told}
+                      disabled={!report}
                       onClick={() => navigate({ node: String(node.id) })}
                     >
                       {node.host}
@@ -216,21 +219,21 @@ function Nodes({
                   <td>
                     {node.state === 'silent'
                       ? 'unreachable'
-                      : told!.troubles.length
+                      : report!.troubles.length
                         ? 'unhealthy'
                         : node.state === 'late'
                           ? 'slow'
                           : 'healthy'}
                   </td>
-                  <td>{told?.version ?? '–'}</td>
+                  <td>{report?.version ?? '–'}</td>
                   <td class="n">
                     {history ? formatNumber(history.rate('tidemark_store_points_total').at(-1)) : '–'}
                   </td>
                   <td class="n">
                     {history ? `${formatNumber(history.rate('process_cpu_ms').at(-1)! / 10)} %` : '–'}
                   </td>
-                  <td class="n">{told ? formatBytes(told.sample[1].at(-1)) : '–'}</td>
-                  <td class="n">{told ? formatBytes(told.now.tidemark_hint_bytes) : '–'}</td>
+                  <td class="n">{report ? formatBytes(report.sample[1].at(-1)) : '–'}</td>
+                  <td class="n">{report ? formatBytes(report.now.tidemark_hint_bytes) : '–'}</td>
                 </tr>
               )
             })}
@@ -251,9 +254,9 @@ const POOLS: [string, string, string][] = [
 ]
 
 function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
-  const { now } = node.told!
+  const { now } = node.report!
   const metric = (name: string) => now[`tidemark_${name}`] ?? 0
-  const free = node.told!.sample[1].at(-1)!
+  const freeBytes = node.report!.sample[1].at(-1)!
   const times = history.times()
   const msUntilFull = history.timeUntilZero('disk_free_bytes')
   const forecast =
@@ -345,7 +348,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
           <dl>
             <dt>Free</dt>
             <dd>
-              {formatBytes(free)}
+              {formatBytes(freeBytes)}
               {forecast}
             </dd>
             <dt>TSM files</dt>
@@ -373,7 +376,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
           <dl>
             <dt>Version</dt>
             <dd>
-              {node.told!.version}, {node.told!.cores} {node.told!.cores === 1 ? 'core' : 'cores'}
+              {node.report!.version}, {node.report!.cores} {node.report!.cores === 1 ? 'core' : 'cores'}
             </dd>
             <dt>Resident memory</dt>
             <dd>{formatBytes(now.process_resident_memory_bytes)}</dd>
@@ -416,10 +419,10 @@ function MetricCard({ title, unit, times, values, metric, color }: MetricCardPro
 type Warning = { time: number; error: boolean; text: string; fields: Record<string, string> }
 
 function Warnings({ isCluster }: { isCluster: boolean }) {
-  const [all, setAll] = useState<(Warning & { node: NodeResponse<Warning[]> })[]>([])
+  const [warnings, setWarnings] = useState<(Warning & { node: NodeResponse<Warning[]> })[]>([])
   usePolling(WARNINGS_POLL_INTERVAL_MS, () =>
     fromAllNodes<Warning>('warnings').then(
-      found => setAll(found.sort((a, b) => b.time - a.time)),
+      fetched => setWarnings(fetched.sort((a, b) => b.time - a.time)),
       () => {},
     ),
   )
@@ -428,13 +431,13 @@ function Warnings({ isCluster }: { isCluster: boolean }) {
       <h2>
         Recent warnings <small>Warnings and errors from the server log</small>
       </h2>
-      {!all.length ? (
+      {!warnings.length ? (
         <p class="dim">No warnings since startup.</p>
       ) : (
         <div class="wide">
           <table>
             <tbody>
-              {all.slice(0, 200).map(({ time, error, text, fields, node }) => {
+              {warnings.slice(0, 200).map(({ time, error, text, fields, node }) => {
                 const { query: q, database, ...others } = fields
                 return (
                   <tr>

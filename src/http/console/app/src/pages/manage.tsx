@@ -268,7 +268,7 @@ function Duration({ policy, onChange }: { policy: Row; onChange(duration: string
 }
 
 function ContinuousQueries() {
-  const [all, load] = useRows(() => queryRows('SHOW CONTINUOUS QUERIES'))
+  const [rows, load] = useRows(() => queryRows('SHOW CONTINUOUS QUERIES'))
   const [runs, loadRuns] = useRows(() => queryRows("SHOW DIAGNOSTICS FOR 'continuous_queries'"))
   async function runNow(database: string, name: string) {
     const response = await send(
@@ -281,7 +281,7 @@ function ContinuousQueries() {
   return (
     <section>
       <h2>Continuous queries</h2>
-      {!all.length ? (
+      {!rows.length ? (
         <p class="dim">No continuous queries. Run CREATE CONTINUOUS QUERY in Explore to add one.</p>
       ) : (
         <div class="wide">
@@ -298,7 +298,7 @@ function ContinuousQueries() {
               </tr>
             </thead>
             <tbody>
-              {all.map(({ series: database, name, query: text }) => {
+              {rows.map(({ series: database, name, query: text }) => {
                 const run = runs.find(row => row.name === name && row.database === database)
                 return (
                   <tr>
@@ -359,12 +359,12 @@ function Subscriptions({ policies }: { policies: Row[] }) {
       .filter(policy => policy.database === database)
       .sort((a, b) => Number(b.default) - Number(a.default)),
   )
-  const [all, load] = useRows(() => queryRows('SHOW SUBSCRIPTIONS'))
+  const [rows, load] = useRows(() => queryRows('SHOW SUBSCRIPTIONS'))
   const [statistics] = useRows(() => queryRows("SHOW STATS FOR 'subscriber'"))
   return (
     <section>
       <h2>Subscriptions</h2>
-      {!all.length ? (
+      {!rows.length ? (
         <p class="dim">No subscriptions. A subscription forwards every write to another server.</p>
       ) : (
         <div class="wide">
@@ -383,7 +383,7 @@ function Subscriptions({ policies }: { policies: Row[] }) {
               </tr>
             </thead>
             <tbody>
-              {all.map(({ series: database, retention_policy: policy, name, destinations }) => {
+              {rows.map(({ series: database, retention_policy: policy, name, destinations }) => {
                 const matching = statistics.filter(row => row.database === database && row.name === name)
                 const sum = (key: string) =>
                   formatCount(matching.reduce((sum, row) => sum + (row[key] ?? 0), 0))
@@ -456,9 +456,9 @@ const PRIVILEGES: Record<string, [boolean, boolean]> = {
 
 function Users() {
   const [users, load] = useRows(async () => {
-    const all = await queryRows('SHOW USERS')
+    const rows = await queryRows('SHOW USERS')
     return Promise.all(
-      all.map(async row => {
+      rows.map(async row => {
         const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
         return {
           ...row,

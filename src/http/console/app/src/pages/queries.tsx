@@ -44,7 +44,7 @@ const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', 
 /** Lists running queries. Memory usage is available only to admins. */
 async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
   if (session.value?.admin) {
-    const all = await fromAllNodes<{
+    const entries = await fromAllNodes<{
       id: number
       text: string
       database: string
@@ -52,7 +52,7 @@ async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
       memory: number
       killed: boolean
     }>('queries')
-    return all.map(({ id, text, database, ns, memory, killed, node }) => ({
+    return entries.map(({ id, text, database, ns, memory, killed, node }) => ({
       id,
       text,
       database,
@@ -197,9 +197,9 @@ const COLUMNS: [keyof Statement, string, (value: any) => string][] = [
 ]
 
 /** Merges the statistics that different nodes report for the same statement. */
-export function mergeStatements(all: Statement[]): Statement[] {
+export function mergeStatements(entries: Statement[]): Statement[] {
   const merged = new Map<string, Statement>()
-  for (const entry of all) {
+  for (const entry of entries) {
     const key = JSON.stringify([entry.database, entry.text])
     const sum = merged.get(key)
     if (!sum) {
@@ -215,21 +215,21 @@ export function mergeStatements(all: Statement[]): Statement[] {
 }
 
 function TopQueries() {
-  const [all, setAll] = useState<Statement[]>([])
+  const [entries, setEntries] = useState<Statement[]>([])
   const [sortColumn, setSortColumn] = useState<keyof Statement>('total_ns')
   usePolling(TOP_QUERIES_POLL_INTERVAL_MS, () =>
     fromAllNodes<Statement>('statements').then(
-      found => setAll(mergeStatements(found)),
+      fetched => setEntries(mergeStatements(fetched)),
       () => {},
     ),
   )
-  const sorted = [...all].sort((a, b) => Number(b[sortColumn]) - Number(a[sortColumn])).slice(0, 100)
+  const sorted = [...entries].sort((a, b) => Number(b[sortColumn]) - Number(a[sortColumn])).slice(0, 100)
   return (
     <section>
       <h2>
         Top queries <small>Since startup. Queries that differ only in their literals are grouped.</small>
       </h2>
-      {!all.length ? (
+      {!entries.length ? (
         <p class="dim">No queries yet.</p>
       ) : (
         <div class="wide">

@@ -25,9 +25,9 @@ const RETRY_LINES_MAX = 1000
 /**
  * Groups lines by reason, retention policy and precision, so that each group can be retried in one request.
  */
-function groupRejects(all: Reject[]): Reject[][] {
+function groupRejects(rejects: Reject[]): Reject[][] {
   const groups = new Map<string, Reject[]>()
-  for (const reject of all) {
+  for (const reject of rejects) {
     const key = JSON.stringify([reject.reason, reject.retention_policy, reject.precision])
     groups.set(key, [...(groups.get(key) ?? []), reject])
   }
@@ -35,15 +35,15 @@ function groupRejects(all: Reject[]): Reject[][] {
 }
 
 export function Rejects({ db, onEdit }: { db: string; onEdit(draft: Draft): void }) {
-  const [all, setAll] = useState<Reject[]>([])
+  const [rejects, setRejects] = useState<Reject[]>([])
   usePolling(POLL_INTERVAL_MS, () => {
-    if (!databases.value?.includes(db) || !hasPrivilege('WRITE', db)) return setAll([])
+    if (!databases.value?.includes(db) || !hasPrivilege('WRITE', db)) return setRejects([])
     query('SHOW REJECTS ON ' + quoteIdent(db), { hasExactTimes: true, isReadOnly: true }).then(
-      result => setAll(records(result) as Reject[]),
-      () => setAll([]),
+      result => setRejects(records(result) as Reject[]),
+      () => setRejects([]),
     )
   }, [db])
-  if (!all.length) return null
+  if (!rejects.length) return null
   const edit = (lines: Reject[]) => {
     const [{ database, retention_policy: policy, precision }] = lines
     const text = lines
@@ -57,7 +57,7 @@ export function Rejects({ db, onEdit }: { db: string; onEdit(draft: Draft): void
       <h2 id="rejected">
         Rejected writes <small>Last 24 hours, grouped by reason</small>
       </h2>
-      {groupRejects(all).map(lines => (
+      {groupRejects(rejects).map(lines => (
         <details class="reason" key={lines[0].reason + lines[0].precision}>
           <summary>
             {formatCount(lines.length)} × {lines[0].reason}{' '}

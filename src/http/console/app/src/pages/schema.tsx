@@ -22,25 +22,25 @@ export function SchemaPage() {
   const db = selectedDatabase()
   const { find, rp } = route.value
   const mayRead = hasPrivilege('READ', db)
-  const [all, setAll] = useState<MeasurementCardinality[] | null>(null)
+  const [measurements, setMeasurements] = useState<MeasurementCardinality[] | null>(null)
   const [error, setError] = useState('')
   useEffect(() => {
-    setAll(null)
+    setMeasurements(null)
     setError('')
     const controller = new AbortController()
     if (db && mayRead)
       query('SHOW SERIES EXACT CARDINALITY', { db, rp, signal: controller.signal, isReadOnly: true }).then(
         result => {
           const counts = result.series.map(({ name, values }) => ({ name, series: Number(values[0][0]) }))
-          setAll(counts.sort((a, b) => b.series - a.series || a.name.localeCompare(b.name)))
+          setMeasurements(counts.sort((a, b) => b.series - a.series || a.name.localeCompare(b.name)))
         },
         error => controller.signal.aborted || setError(error.message),
       )
     return () => controller.abort()
   }, [db, rp, mayRead])
   const needle = find.toLowerCase()
-  const found = (all ?? []).filter(({ name }) => name.toLowerCase().includes(needle))
-  const series = (all ?? []).reduce((sum, entry) => sum + entry.series, 0)
+  const matches = (measurements ?? []).filter(({ name }) => name.toLowerCase().includes(needle))
+  const series = (measurements ?? []).reduce((sum, entry) => sum + entry.series, 0)
   return (
     <div class="page">
       <header>
@@ -53,10 +53,10 @@ export function SchemaPage() {
           value={find}
           onInput={event => navigate({ find: event.currentTarget.value }, 'replace')}
         />
-        {all && (
+        {measurements && (
           <span class="dim">
-            {formatCount(series)} series in {formatCount(all.length)}{' '}
-            {all.length === 1 ? 'measurement' : 'measurements'}
+            {formatCount(series)} series in {formatCount(measurements.length)}{' '}
+            {measurements.length === 1 ? 'measurement' : 'measurements'}
           </span>
         )}
       </header>
@@ -70,26 +70,26 @@ export function SchemaPage() {
       ) : (
         <p class="dim">Viewing the schema of {db} requires the READ privilege.</p>
       )}
-      {mayRead && !all && !error && (
+      {mayRead && !measurements && !error && (
         <p class="dim" role="status">
           Counting series…
         </p>
       )}
-      {all && !found.length && (
+      {measurements && !matches.length && (
         <p class="dim">{find ? 'No matches' : 'This retention policy has no data.'}</p>
       )}
-      {(all?.length === 0 || error) && <OtherPolicies db={db} rp={rp} />}
-      {found.slice(0, SHOWN_MAX).map((entry, at) => (
+      {(measurements?.length === 0 || error) && <OtherPolicies db={db} rp={rp} />}
+      {matches.slice(0, SHOWN_MAX).map((entry, at) => (
         <MeasurementDetails
           key={JSON.stringify([db, rp, entry.name])}
           db={db}
           rp={rp}
           {...entry}
-          maxSeries={found[0].series}
+          maxSeries={matches[0].series}
           isOpen={at < INITIALLY_EXPANDED}
         />
       ))}
-      {found.length > SHOWN_MAX && (
+      {matches.length > SHOWN_MAX && (
         <p class="dim">Showing the {SHOWN_MAX} measurements with the most series. Search to find others.</p>
       )}
     </div>
@@ -98,19 +98,19 @@ export function SchemaPage() {
 
 /** Shows the duration of each retention policy and the database's size on disk. */
 function RetentionSummary({ db }: { db: string }) {
-  const [all, setAll] = useState<Policy[]>([])
+  const [allPolicies, setAllPolicies] = useState<Policy[]>([])
   const [size, setSize] = useState<number | null>(null)
   useEffect(() => {
     if (!db) return
-    policies(db).then(setAll, () => {})
+    policies(db).then(setAllPolicies, () => {})
     if (session.value?.admin) bytesOnDisk(db).then(setSize, () => {})
   }, [])
   return (
     <p class="dim">
-      {all
+      {allPolicies
         .map(
           policy =>
-            `${policy.name}${policy.isDefault && all.length > 1 ? ' (default)' : ''}: retention ${policy.duration === '0s' ? 'infinite' : formatDuration(durationMs(policy.duration))}`,
+            `${policy.name}${policy.isDefault && allPolicies.length > 1 ? ' (default)' : ''}: retention ${policy.duration === '0s' ? 'infinite' : formatDuration(durationMs(policy.duration))}`,
         )
         .join(' · ')}
       {size !== null && ` · ${formatBytes(size)} on disk${session.value!.nodes > 1 ? ' (this node)' : ''}`}

@@ -207,7 +207,13 @@ function clientExamples(db: string): string {
   database = "telegraf"${telegraf}`
 }
 
-type Progress = { name: string; read: number; size: number; isDone: boolean; rejected: Map<string, number> }
+type Progress = {
+  name: string
+  bytesRead: number
+  size: number
+  isDone: boolean
+  rejected: Map<string, number>
+}
 
 // Import state is global because the onboarding page unmounts as soon as a database exists.
 const importProgress = signal<Progress | null>(null)
@@ -235,7 +241,7 @@ function FileImport({
     const parser = new ExportParser({ db, policy })
     let executedCount = 0
     try {
-      for await (const { text, read } of readChunks(file)) {
+      for await (const { text, bytesRead } of readChunks(file)) {
         const batches = parser.read(text)
         const statements = parser.statements.slice(executedCount)
         if (statements.length) {
@@ -259,9 +265,9 @@ function FileImport({
               rejected.set(reason, (rejected.get(reason) ?? 0) + lines)
           })
         }
-        setProgress({ name: file.name, read, size: file.size, isDone: false, rejected })
+        setProgress({ name: file.name, bytesRead, size: file.size, isDone: false, rejected })
       }
-      setProgress({ name: file.name, read: file.size, size: file.size, isDone: true, rejected })
+      setProgress({ name: file.name, bytesRead: file.size, size: file.size, isDone: true, rejected })
       clearSchemaCache()
       await loadDatabases()
       if (rejected.size) report(`${file.name} has rejected lines`)
@@ -298,9 +304,9 @@ function FileImport({
         <b>Drop a line protocol file here</b> or click to browse. InfluxDB exports and gzip are supported.
         {progress && (
           <>
-            <progress max={progress.size} value={progress.read} aria-label={progress.name} />
+            <progress max={progress.size} value={progress.bytesRead} aria-label={progress.name} />
             <span role="status">
-              {formatBytes(progress.read)} of {formatBytes(progress.size)}
+              {formatBytes(progress.bytesRead)} of {formatBytes(progress.size)}
               {progress.isDone && ', done'}
             </span>
           </>
@@ -332,12 +338,12 @@ function FileImport({
  * count.
  */
 export function countByReason(message: string): Map<string, number> {
-  const found = new Map<string, number>()
-  const add = (reason: string, lines: number) => found.set(reason, (found.get(reason) ?? 0) + lines)
+  const counts = new Map<string, number>()
+  const add = (reason: string, lines: number) => counts.set(reason, (counts.get(reason) ?? 0) + lines)
   const dropped = /^partial write: ([^]*) dropped=(\d+)$/.exec(message)
   const text = dropped ? dropped[1] : message
   const invalid = [...text.matchAll(/unable to parse '[^]*?': (.*)(?=\n|$)/g)]
   invalid.forEach(([, reason]) => add(reason, 1))
   if (!invalid.length) add(text, Number(dropped?.[2] ?? 1))
-  return found
+  return counts
 }
