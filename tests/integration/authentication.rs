@@ -15,7 +15,8 @@ fn query(client: &Client, parameters: &str, headers: &[(&str, &str)], statement:
 
 fn token(claims: serde_json::Value, secret: &str, algorithm: jsonwebtoken::Algorithm) -> String {
     let key = jsonwebtoken::EncodingKey::from_secret(secret.as_bytes());
-    jsonwebtoken::encode(&jsonwebtoken::Header::new(algorithm), &claims, &key).expect("a token")
+    jsonwebtoken::encode(&jsonwebtoken::Header::new(algorithm), &claims, &key)
+        .expect("failed to encode the token")
 }
 
 fn node_with_users(extra_config: &str) -> Node {
@@ -47,7 +48,8 @@ fn first_statement_must_create_an_admin() {
 #[test]
 fn token_times_may_have_fractions() {
     let node = node_with_users("");
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs() as f64;
+    let now =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_secs() as f64;
     for (exp, nbf, status) in [
         (now + 600.25, serde_json::Value::Null, 200),
         (now + 600.25, (now - 0.25).into(), 200),
@@ -75,7 +77,7 @@ fn token_header_accepts_non_ascii_password() {
 fn all_credential_types_are_verified() {
     let node = node_with_users("");
     let client = node.client();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_secs();
     use jsonwebtoken::Algorithm::{HS256, HS384, HS512};
     let bearer = |claims, secret: &str, algorithm| format!("Bearer {}", token(claims, secret, algorithm));
     let later = now + 600;
@@ -284,9 +286,9 @@ fn tcp_listener_requires_authentication() {
          batch-timeout = \"50ms\"\n"
     ));
     let send = |text: &str| {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-        stream.write_all(text.as_bytes()).expect("sent");
-        stream.shutdown(std::net::Shutdown::Write).expect("closed");
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+        stream.write_all(text.as_bytes()).expect("failed to write to the socket");
+        stream.shutdown(std::net::Shutdown::Write).expect("failed to shut down the socket");
         let mut response = String::new();
         let _ = stream.read_to_string(&mut response);
         response

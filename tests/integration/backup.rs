@@ -25,7 +25,7 @@ pub fn command(node: &Node, arguments: &[&str]) -> Command {
 
 /// Runs a `tidemarkd` command to completion.
 pub fn tidemarkd(node: &Node, arguments: &[&str]) -> Output {
-    command(node, arguments).output().expect("run the command")
+    command(node, arguments).output().expect("failed to run the command")
 }
 
 /// Asserts that a command succeeded and returns its standard output.
@@ -57,8 +57,8 @@ fn backup_restores_under_a_new_name_and_shard_count() {
     );
     client.query("", "CREATE USER u WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
     assert_eq!(client.write("db=d", &lines(0, 300)).status, 204);
-    let dir = tempfile::tempdir().expect("a directory");
-    let (backup_path, address) = (dir.path().to_str().expect("valid UTF-8"), client.address.as_str());
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), client.address.as_str());
     printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
     let before = count_files(dir.path());
     assert_eq!(client.write("db=d", &lines(290, 330)).status, 204);
@@ -75,8 +75,8 @@ fn backup_restores_under_a_new_name_and_shard_count() {
     assert_eq!(count(&node, "d"), want);
 
     // Round-trip through InfluxDB's portable format.
-    let portable = tempfile::tempdir().expect("a directory");
-    let portable_path = portable.path().to_str().expect("valid UTF-8");
+    let portable = tempfile::tempdir().expect("failed to create a temporary directory");
+    let portable_path = portable.path().to_str().expect("invalid UTF-8");
     printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, portable_path]));
     let mut third = Node::start("");
     third.stop();
@@ -87,8 +87,11 @@ fn backup_restores_under_a_new_name_and_shard_count() {
     let mut other = Node::start("[engine]\ncores = 1");
     other.stop();
     let config = other.data().join("one-core");
-    fs::write(&config, "[engine]\ncores = 1\n").expect("written");
-    printed(&tidemarkd(&other, &["restore", "-config", config.to_str().expect("valid UTF-8"), backup_path]));
+    fs::write(&config, "[engine]\ncores = 1\n").expect("failed to write the file");
+    printed(&tidemarkd(
+        &other,
+        &["restore", "-config", config.to_str().expect("invalid UTF-8"), backup_path],
+    ));
     other.restart();
     assert_eq!(count(&other, "d"), want);
     assert!(other.client().query("", "SHOW USERS").contains(r#"["u",true]"#));
@@ -102,11 +105,11 @@ fn restore_rejects_corrupt_metadata() {
     let client = node.client();
     client.query("", "CREATE DATABASE d");
     assert_eq!(client.write("db=d", &lines(0, 100)).status, 204);
-    let dir = tempfile::tempdir().expect("a directory");
-    let (backup_path, address) = (dir.path().to_str().expect("valid UTF-8"), client.address.as_str());
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), client.address.as_str());
     printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
     let metadata = dir.path().join("catalogue");
-    fs::write(&metadata, b"?").expect("written");
+    fs::write(&metadata, b"?").expect("failed to write the file");
     let output = tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]);
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("catalogue"));
@@ -133,8 +136,8 @@ fn backup_under_load_contains_all_acknowledged_points() {
     let node = Node::start("[engine]\ncores = 2");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let dir = tempfile::tempdir().expect("a directory");
-    let backup_path = dir.path().to_str().expect("valid UTF-8");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let backup_path = dir.path().to_str().expect("invalid UTF-8");
     let mut load = Load::new(seed("backup"));
     for round in 1..=rounds {
         load.run(&client, || std::thread::sleep(Duration::from_millis(700)));
@@ -177,8 +180,8 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
         );
     }
     nodes[0].client().query("two", "DELETE FROM m WHERE host = 'h7'");
-    let dir = tempfile::tempdir().expect("a directory");
-    let backup_path = dir.path().to_str().expect("valid UTF-8");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let backup_path = dir.path().to_str().expect("invalid UTF-8");
     printed(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, backup_path]));
     let want = sums(&nodes[0]);
     assert!(want.contains("\"h7\"") && want.matches("\"h8\"").count() == 2, "{want}");
@@ -194,8 +197,8 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
     printed(&tidemarkd(&alone, &["restore", backup_path]));
     alone.restart();
     assert_eq!(sums(&alone), want);
-    let other = tempfile::tempdir().expect("a directory");
-    let backup_path = other.path().to_str().expect("valid UTF-8");
+    let other = tempfile::tempdir().expect("failed to create a temporary directory");
+    let backup_path = other.path().to_str().expect("invalid UTF-8");
     printed(&tidemarkd(&alone, &["backup", "-host", &alone.client().address, backup_path]));
     let first = Node::start_member("");
     let second = Node::start_member(&first.bind_address);

@@ -66,7 +66,7 @@ fn slow_show_series() -> String {
 /// Returns, for each phase, a statement that spends minutes in it.
 fn statements() -> Vec<(&'static str, String)> {
     let times = |source: &str, count: usize| vec![source; count].join(", ");
-    // No row matches, and finding that out takes one step per regex state and byte.
+    // No row matches, and the regex takes one step per state and byte to fail.
     let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
         ("listing", slow_show_series()),
@@ -85,7 +85,7 @@ fn statements() -> Vec<(&'static str, String)> {
 
 fn running_query_ids(client: &Client) -> Vec<u64> {
     let response = client.query("", "SHOW QUERIES");
-    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     let others = rows.iter().filter(|row| row[1] != "SHOW QUERIES");
     others.filter_map(|row| row[0].as_u64()).collect()
@@ -101,7 +101,7 @@ fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
     let client = node.client();
     let timeouts = || node.log().matches("query timed out").count();
     let timeouts_before = timeouts();
-    let mut stream = TcpStream::connect(&client.address).expect("connects");
+    let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
     let body = format!("q={}", encode(statement));
     write!(
         stream,
@@ -109,7 +109,7 @@ fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     )
-    .expect("sent");
+    .expect("failed to write to the socket");
     if how == CancelMethod::Timeout {
         // On a busy machine, the query may time out before SHOW QUERIES lists it.
         wait_until(&format!("{phase}: the query times out"), || timeouts() > timeouts_before);
@@ -170,7 +170,7 @@ fn killed_show_series_frees_memory_before_responding() {
         let query_thread = std::thread::spawn(move || query_client.query("db", &slow_show_series()));
         wait_until("both cores hold series", || query_bytes(&client).iter().all(|bytes| *bytes > 0));
         client.query("", &format!("KILL QUERY {}", running_query_ids(&client)[0]));
-        let response = query_thread.join().expect("answered");
+        let response = query_thread.join().expect("the request thread panicked");
         assert!(response.contains("query interrupted"), "{response}");
         assert_eq!(query_bytes(&client), [0, 0], "memory is still held");
     }

@@ -50,7 +50,7 @@ fn parse(text: &str) -> Vec<Case> {
                 if line.starts_with("--") {
                     case.comments.push(line.to_owned());
                 } else if let Some(status) = line.strip_prefix("=> ") {
-                    case.status = status.parse().expect("a status");
+                    case.status = status.parse().expect("invalid status code");
                 } else if let Some(text) = line.strip_prefix("| ").or((line == "|").then_some("")) {
                     if is_response { &mut case.expected_body } else { &mut case.body }.push(text.to_owned());
                 } else if let Some(field) = line.strip_prefix("& ") {
@@ -58,7 +58,8 @@ fn parse(text: &str) -> Vec<Case> {
                 } else if case.method.is_empty() {
                     let request = line.strip_prefix("1.8 ");
                     case.requires_1_8 = request.is_some();
-                    let (method, path) = request.unwrap_or(line).split_once(' ').expect("method and path");
+                    let (method, path) =
+                        request.unwrap_or(line).split_once(' ').expect("expected a method and a path");
                     (case.method, case.path) = (method.to_owned(), path.to_owned());
                 } else {
                     let header = parse_header(line).unwrap_or_else(|| panic!("invalid header: {line:?}"));
@@ -84,7 +85,7 @@ impl Case {
         if !self.form.is_empty() {
             headers.push(("Content-Type", "application/x-www-form-urlencoded"));
             let fields = self.form.iter().map(|field| {
-                let (name, value) = field.split_once('=').expect("a field");
+                let (name, value) = field.split_once('=').expect("form field has no `=`");
                 format!("{name}={}", encode(value))
             });
             body = fields.collect::<Vec<_>>().join("&").into_bytes();
@@ -138,12 +139,12 @@ fn record(file: &Path, mut cases: Vec<Case>, client: &Client) {
         }
         case.write_to(&mut out);
     }
-    std::fs::write(file, out).expect("the file can be written");
+    std::fs::write(file, out).expect("failed to write the file");
 }
 
 fn run_cases(name: &str) {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/integration/cases/{name}.case"));
-    let cases = parse(&std::fs::read_to_string(&file).expect("the case file is readable"));
+    let cases = parse(&std::fs::read_to_string(&file).expect("failed to read the case file"));
     if let Ok(address) = std::env::var("TIDEMARK_CASES_RECORD") {
         return record(&file, cases, &Client { address });
     }
@@ -195,19 +196,25 @@ fn debug_vars_have_the_shape_that_telegraf_reads() {
     client.write("db=db", "m v=1 1\n");
     let reply = client.request("GET", "/debug/vars", &[], b"");
     assert_eq!(reply.header("content-type"), Some("application/json"));
-    let vars: serde_json::Value = serde_json::from_str(&reply.body).expect("JSON");
-    let members = vars.as_object().expect("an object");
+    let vars: serde_json::Value = serde_json::from_str(&reply.body).expect("response is not JSON");
+    let members = vars.as_object().expect("expected a JSON object");
     for member in ["system", "cmdline", "memstats", "queryExecutor", "write", "cq"] {
         assert!(members.contains_key(member), "{member}: {}", reply.body);
     }
-    for (name, value) in members["memstats"].as_object().expect("an object") {
+    for (name, value) in members["memstats"].as_object().expect("expected a JSON object") {
         assert!(value.is_u64(), "memstats.{name} is {value}");
     }
     let statistics: Vec<_> = members.values().filter(|value| value.get("values").is_some()).collect();
     assert!(statistics.len() >= 5);
     for statistic in statistics {
         assert!(statistic["name"].is_string() && statistic["tags"].is_object(), "{statistic}");
-        assert!(statistic["values"].as_object().expect("values").values().all(serde_json::Value::is_number));
+        assert!(
+            statistic["values"]
+                .as_object()
+                .expect("expected a JSON object")
+                .values()
+                .all(serde_json::Value::is_number)
+        );
     }
     assert_eq!(members["write"]["values"]["writeOk"], 1);
 }
@@ -232,7 +239,7 @@ fn debug_requests_count_by_user_and_address() {
             client.query("db", "SELECT * FROM m");
             let expected =
                 r#"{"127.0.0.1":{"writes":0,"queries":1},"me:127.0.0.1":{"writes":8,"queries":0}}"#;
-            sampler.join().expect("no panic").trim_end() == expected
+            sampler.join().expect("the request thread panicked").trim_end() == expected
         })
     });
 }

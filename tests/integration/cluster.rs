@@ -25,10 +25,10 @@ fn wait_until_caught_up(nodes: &[Node; 3]) {
     wait_until("all nodes have caught up", || all_nodes_up(nodes));
 }
 
-/// Waits until these nodes know that all three vote. The cluster then survives the loss of any node.
+/// Waits until each of these nodes reports three Raft voters. The cluster then survives the loss of any node.
 pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
     for node in nodes {
-        wait_until("three nodes vote", || {
+        wait_until("the cluster has three voters", || {
             let metrics = node.client().request("GET", "/metrics", &[], b"").body;
             metrics.lines().any(|line| line.starts_with("tidemark_meta_voters{") && line.ends_with(" 3"))
         });
@@ -85,7 +85,7 @@ fn nodes_agree_during_and_after_an_outage() {
     let took = wait_until("the restarted node has all points", has_recovered);
     assert!(took < Duration::from_secs(20), "{took:?}");
     assert_point_count(&[&first, &second, &third], 6_000);
-    wait_until("all are listed as up", || servers().matches("\"up\"").count() == 6);
+    wait_until("all nodes are listed as up", || servers().matches("\"up\"").count() == 6);
     assert_eq!(servers().matches("\"leader\"").count(), 1, "{}", servers());
 }
 
@@ -93,7 +93,8 @@ fn nodes_agree_during_and_after_an_outage() {
 const QUERIES: [&str; 24] = [
     "SELECT count(f), mean(f), sum(i), min(f), max(i), spread(f) FROM m",
     "SELECT count(s), count(b), count(distinct(s)) FROM m",
-    "SELECT mean(f), stddev(f), median(f), mode(i), percentile(f, 90) FROM m GROUP BY time(1h) fill(previous)",
+    "SELECT mean(f), stddev(f), median(f), mode(i), percentile(f, 90) FROM m \
+     GROUP BY time(1h) fill(previous)",
     "SELECT first(f), last(i) FROM m GROUP BY h",
     "SELECT last(f), s FROM m GROUP BY h",
     "SELECT top(f, h, 5) FROM m",
@@ -141,8 +142,8 @@ fn query_results(node: &Node) -> Vec<String> {
 }
 
 /// The warning in a response when every replica was down or is missing recent writes.
-pub const MISSING_ROWS_WARNING: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written rows \
-    may be missing: no replica has caught up yet\"}]";
+pub const MISSING_ROWS_WARNING: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written \
+    rows may be missing: no replica has caught up yet\"}]";
 
 #[test]
 fn cluster_matches_a_single_node_with_any_node_down() {
@@ -200,7 +201,8 @@ fn listener_uses_its_configured_consistency_level() {
     first.stop();
     for (level, port) in ports {
         first.configuration += &format!(
-            "\n[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"d\"\nconsistency-level = \"{level}\""
+            "\n[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"d\"\n\
+             consistency-level = \"{level}\""
         );
     }
     first.restart();
@@ -216,8 +218,8 @@ fn listener_uses_its_configured_consistency_level() {
 
 #[test]
 fn joining_node_fails_to_start_if_its_rpc_port_is_in_use() {
-    let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = occupied.local_addr().expect("a local address").to_string();
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
+    let address = occupied.local_addr().expect("failed to get the local address").to_string();
     let error = Node::join_error(&address, "127.0.0.1:1");
     let expected = format!("cannot join the cluster: failed to listen on bind-address {address}");
     assert!(error.contains(&expected), "{error}");

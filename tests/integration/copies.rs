@@ -7,9 +7,9 @@ use crate::foreign_files::{ONE_CORE, node_with_point};
 use crate::support::Node;
 
 fn copy_data_dir(node: &Node) -> tempfile::TempDir {
-    let copy = tempfile::tempdir().expect("a directory");
+    let copy = tempfile::tempdir().expect("failed to create a temporary directory");
     let status = Command::new("cp").arg("-a").arg(node.data().join(".")).arg(copy.path()).status();
-    assert!(status.expect("cp runs").success());
+    assert!(status.expect("failed to run cp").success());
     copy
 }
 

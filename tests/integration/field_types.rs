@@ -7,8 +7,8 @@ use crate::support::Node;
 fn both_types_of_a_field_survive_backup_restore_and_export() {
     let mut node = Node::start("[engine]\ncores = 1");
     let client = node.client();
-    let directory = tempfile::tempdir().expect("a directory");
-    let path = |name: &str| directory.path().join(name).to_str().expect("text").to_owned();
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = |name: &str| directory.path().join(name).to_str().expect("invalid UTF-8").to_owned();
     let run = |command: &str, arguments: &[&str]| {
         tidemarkd(&node, &[&[command, "-host", &client.address], arguments].concat())
     };

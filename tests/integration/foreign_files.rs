@@ -18,7 +18,7 @@ use crate::support::{Node, wait_until};
 pub const ONE_CORE: &str = "[engine]\ncores = 1";
 
 pub fn text(path: &Path) -> &str {
-    path.to_str().expect("a UTF-8 path")
+    path.to_str().expect("path is not UTF-8")
 }
 
 /// Returns the error message of a command that must exit with status 1.
@@ -37,10 +37,10 @@ pub fn node_with_point() -> Node {
     node
 }
 
-/// Creates a user's file.
+/// Creates a file that stands for a user's own data, which no command may modify.
 fn put(path: PathBuf) -> PathBuf {
-    fs::create_dir_all(path.parent().expect("a parent")).expect("created");
-    fs::write(&path, "keep").expect("written");
+    fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
+    fs::write(&path, "keep").expect("failed to write the file");
     path
 }
 
@@ -55,7 +55,7 @@ pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
         match path.is_dir() {
             true => files.extend(tree(&path)),
-            false => _ = files.insert(path.clone(), fs::read(&path).expect("readable")),
+            false => _ = files.insert(path.clone(), fs::read(&path).expect("failed to read the file")),
         }
     }
     files
@@ -84,9 +84,9 @@ fn import_removes_only_a_work_directory_that_it_created() {
     weeks(&source, 1);
     printed(&run_import(&node, &new, &source));
     assert!(!new.exists(), "{:?}", tree(&new).keys());
-    fs::create_dir(&empty).expect("created");
+    fs::create_dir(&empty).expect("failed to create the directory");
     printed(&run_import(&node, &empty, &source));
-    assert_eq!(fs::read_dir(&empty).expect("it still exists").count(), 0);
+    assert_eq!(fs::read_dir(&empty).expect("the directory was removed").count(), 0);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn import_resumes_unmarked_work_directory_and_keeps_other_files() {
     failure(&run_import(&node, &work, &source));
     let _ = fs::remove_file(work.join(".tidemark-work"));
     user_files.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
-    let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("valid UTF-8");
+    let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("invalid UTF-8");
     assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
     weeks(&node.data().join("nothing"), 0);
     printed(&run_import(&node, &work, &node.data().join("nothing")));
@@ -117,8 +117,9 @@ fn import_keeps_other_files_among_unpacked_archives() {
     node.client().query("", "CREATE DATABASE d");
     assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
     failure(&run_import(&node, &work, &source));
-    let record = tree(&work).into_keys().find(|path| text(path).ends_with(".record")).expect("a record");
-    fs::remove_file(&record).expect("removed");
+    let record =
+        tree(&work).into_keys().find(|path| text(path).ends_with(".record")).expect("no record file found");
+    fs::remove_file(&record).expect("failed to remove the file");
     let user_files = put(record.with_extension("unpacked").join("0/notes.txt"));
     failure(&run_import(&node, &work, &source));
     assert_unchanged(&user_files);
@@ -147,7 +148,7 @@ fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
     let shard_files: Vec<PathBuf> = tree(&directory.join("data")).into_keys().collect();
     // Simulate an interrupted first backup by an earlier release.
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
-    fs::remove_file(directory.join("catalogue")).expect("removed");
+    fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
 
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
@@ -165,7 +166,7 @@ fn backup_does_not_follow_symbolic_links() {
     let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
     let outside = put(node.data().join("outside/1/000000001.tsm"));
-    symlink(node.data().join("outside"), directory.join("data/999")).expect("linked");
+    symlink(node.data().join("outside"), directory.join("data/999")).expect("failed to create the symlink");
     assert!(failure(&backup(&node, &[], &directory)).contains("symbolic link"));
     assert_unchanged(&outside);
 }
@@ -175,24 +176,24 @@ fn backup_follows_a_linked_data_directory() {
     let node = node_with_point();
     let [directory, disk] = ["backup", "disk"].map(|name| node.data().join(name));
     let user_files = put(disk.join("lost+found/1"));
-    fs::create_dir(&directory).expect("created");
-    symlink(&disk, directory.join("data")).expect("linked");
+    fs::create_dir(&directory).expect("failed to create the directory");
+    symlink(&disk, directory.join("data")).expect("failed to create the symlink");
     printed(&backup(&node, &[], &directory));
     assert_eq!(tree(&disk).len(), 3, "a manifest and a TSM file are added");
-    fs::remove_file(directory.join(".tidemark-backup")).expect("removed");
+    fs::remove_file(directory.join(".tidemark-backup")).expect("failed to remove the file");
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
     printed(&tidemarkd(&node, &["inspect", "verify", text(&directory)]));
 
     // Neither a second backup nor a changed link may take over another directory's shards.
     let second = node.data().join("second");
-    fs::create_dir(&second).expect("created");
-    symlink(&disk, second.join("data")).expect("linked");
+    fs::create_dir(&second).expect("failed to create the directory");
+    symlink(&disk, second.join("data")).expect("failed to create the symlink");
     assert!(failure(&backup(&node, &[], &second)).contains("new or empty directory"));
-    fs::remove_file(second.join("data")).expect("removed");
+    fs::remove_file(second.join("data")).expect("failed to remove the file");
     printed(&backup(&node, &[], &second));
     for other in [second.join("data"), node.data().join("data/data")] {
-        fs::remove_file(directory.join("data")).expect("removed");
-        symlink(other, directory.join("data")).expect("linked");
+        fs::remove_file(directory.join("data")).expect("failed to remove the file");
+        symlink(other, directory.join("data")).expect("failed to create the symlink");
         assert!(failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
     }
     assert_unchanged(&user_files);
@@ -232,7 +233,8 @@ fn export_influxdb_does_not_write_outside_its_directory() {
     let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
     let path = directory.join("catalogue");
-    let mut metadata = decode_data(&fs::read(&path).expect("readable")).expect("valid");
+    let mut metadata = decode_data(&fs::read(&path).expect("failed to read the file"))
+        .expect("failed to decode the metadata");
     Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
     fs::write(&path, encode_data(&metadata)).expect("written");
     assert!(failure(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"])).contains("invalid name"));
@@ -241,7 +243,7 @@ fn export_influxdb_does_not_write_outside_its_directory() {
 
 #[test]
 fn a_pid_file_does_not_replace_another_file() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = put(directory.path().join("tidemark.conf"));
     let path = file.clone();
     let log = Node::startup_error_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
@@ -251,15 +253,15 @@ fn a_pid_file_does_not_replace_another_file() {
 
 #[test]
 fn a_unix_socket_is_replaced_only_if_it_is_stale() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = directory.path().join("socket");
     let configuration = format!("unix-socket-enabled = true\nbind-socket = {path:?}\n{ONE_CORE}");
-    let listener = UnixListener::bind(&path).expect("bound");
+    let listener = UnixListener::bind(&path).expect("failed to bind a socket");
     assert!(Node::startup_error(&configuration).contains("in use by another process"));
-    UnixStream::connect(&path).expect("the listener still has its path");
+    UnixStream::connect(&path).expect("the listener's socket was replaced");
     drop(listener);
     let _node = Node::start(&configuration);
-    UnixStream::connect(&path).expect("the server has the path");
+    UnixStream::connect(&path).expect("failed to connect to the server's socket");
 }
 
 #[test]
@@ -280,7 +282,7 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
     let [directory, link] = ["backup", "link"].map(|name| node.data().join(name));
     printed(&backup(&node, &[], &directory));
     node.stop();
-    symlink(&directory, &link).expect("linked");
+    symlink(&directory, &link).expect("failed to create the symlink");
     let check = |key: &'static str, path: PathBuf| {
         let (before, root) = (tree(&directory), node.data().to_owned());
         let log = Node::startup_error_prepared(ONE_CORE, move |command| {
@@ -293,7 +295,7 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
     check("TIDEMARK_DATA_DIR", directory.clone());
     check("TIDEMARK_META_DIR", link);
     check("TIDEMARK_DATA_WAL_DIR", directory.join("data"));
-    fs::remove_file(directory.join(".tidemark-backup")).expect("removed");
+    fs::remove_file(directory.join(".tidemark-backup")).expect("failed to remove the file");
     check("TIDEMARK_DATA_DIR", directory.clone());
 }
 
@@ -303,7 +305,8 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let directory = node.data().join("data/backup");
     printed(&backup(&node, &[], &directory));
     // Release 7031218 accepted the data directory itself as the destination.
-    fs::copy(directory.join("catalogue"), node.data().join("data/catalogue")).expect("copied");
+    fs::copy(directory.join("catalogue"), node.data().join("data/catalogue"))
+        .expect("failed to copy the file");
     assert!(failure(&backup(&node, &[], &node.data().join("data"))).contains("data directory of a server"));
     node.stop();
     node.restart();
@@ -326,7 +329,7 @@ fn output_files_replace_only_earlier_output() {
     let node = node_with_point();
     printed(&backup(&node, &[], &node.data().join("backup")));
     let lines = node.data().join("lines");
-    fs::write(&lines, "m v=2 2\nm v= 3\n").expect("written");
+    fs::write(&lines, "m v=2 2\nm v= 3\n").expect("failed to write the file");
     // Each closure returns the command's standard error.
     let commands: [&dyn Fn(&str) -> String; 4] = [
         &|path| shell(&node, &["-export", "-path", path]).err,
@@ -341,9 +344,13 @@ fn output_files_replace_only_earlier_output() {
         let path = put(node.data().join(at.to_string()));
         assert!(command(text(&path)).contains("is not earlier output"), "command {at}");
         assert_unchanged(&path);
-        fs::remove_file(&path).expect("removed");
-        let first = (command(text(&path)), fs::read(&path).expect("written"));
-        assert_eq!((command(text(&path)), fs::read(&path).expect("written")), first, "command {at}");
+        fs::remove_file(&path).expect("failed to remove the file");
+        let first = (command(text(&path)), fs::read(&path).expect("failed to read the file"));
+        assert_eq!(
+            (command(text(&path)), fs::read(&path).expect("failed to read the file")),
+            first,
+            "command {at}"
+        );
     }
 }
 
@@ -353,9 +360,9 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     let path = node.data().join("rejects");
     let content =
         b"# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# reason\nm v=2 2\nm,t=\xff v=3 3\n";
-    fs::write(&path, content).expect("written");
+    fs::write(&path, content).expect("failed to write the file");
     assert_eq!(import(&node, &path, &["-rejects", text(&path)]).status, 1);
-    assert_eq!(fs::read(&path).expect("readable"), content);
+    assert_eq!(fs::read(&path).expect("failed to read the file"), content);
     // The last line stops the import, which then saves its position.
     let user_files = ["rejects.resume", "rejects.resume.new"].map(|name| put(node.data().join(name)));
     assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
@@ -368,13 +375,13 @@ fn an_export_that_cannot_start_keeps_the_previous_one() {
     let path = node.data().join("export.gz");
     // An earlier release left an empty gzip stream when an export failed.
     let empty = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()).finish();
-    fs::write(&path, empty.expect("compressed")).expect("written");
+    fs::write(&path, empty.expect("failed to compress")).expect("failed to write the file");
     let export =
         |database| shell(&node, &["-export", "-compressed", "-database", database, "-path", text(&path)]);
     assert_eq!(export("d").err, "");
-    let previous = fs::read(&path).expect("written");
+    let previous = fs::read(&path).expect("failed to read the file");
     assert!(export("mistyped").err.contains("database not found"));
-    assert_eq!(fs::read(&path).expect("readable"), previous);
+    assert_eq!(fs::read(&path).expect("failed to read the file"), previous);
 }
 
 #[test]
@@ -383,9 +390,9 @@ fn an_export_does_not_replace_a_hand_written_import_file() {
     let path = node.data().join("import");
     for policy in ["", "CREATE RETENTION POLICY p ON e DURATION 1d REPLICATION 1\n"] {
         let content = format!("# DDL\nCREATE DATABASE e\n{policy}# DML\n# CONTEXT-DATABASE: e\nm v=1 1\n");
-        fs::write(&path, &content).expect("written");
+        fs::write(&path, &content).expect("failed to write the file");
         assert!(shell(&node, &["-export", "-path", text(&path)]).err.contains("is not earlier output"));
-        assert_eq!(fs::read_to_string(&path).expect("readable"), content);
+        assert_eq!(fs::read_to_string(&path).expect("failed to read the file"), content);
     }
 }
 
@@ -394,11 +401,11 @@ fn a_redirection_replaces_any_file_that_may_hold_results() {
     let node = node_with_point();
     let path = node.data().join("out.csv");
     let check = |content: &[u8], is_replaced: bool| {
-        fs::write(&path, content).expect("written");
+        fs::write(&path, content).expect("failed to write the file");
         let run =
             shell(&node, &["-format", "csv", "-execute", &format!("\\o {}\nSHOW DATABASES", text(&path))]);
         assert_eq!(run.err.is_empty(), is_replaced, "{content:?}: {}", run.err);
-        assert_eq!(fs::read(&path).expect("readable") != content, is_replaced, "{content:?}");
+        assert_eq!(fs::read(&path).expect("failed to read the file") != content, is_replaced, "{content:?}");
     };
     check(b"name,time,v\nm,1,1\n", true);
     check(format!("s\n{}", "€".repeat(2000)).as_bytes(), true);
@@ -421,8 +428,12 @@ fn export_commands(node: &Node) -> [String; 2] {
 }
 
 fn run_script(directory: &Path, script: &str) -> Output {
-    fs::create_dir_all(directory).expect("created");
-    Command::new("sh").args(["-ec", script]).current_dir(directory).output().expect("run the command")
+    fs::create_dir_all(directory).expect("failed to create the directory");
+    Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(directory)
+        .output()
+        .expect("failed to run the command")
 }
 
 #[test]
@@ -461,10 +472,11 @@ fn an_export_of_corrupt_data_keeps_the_previous_one() {
     let node = node_with_point();
     let (directory, [_, export]) = (node.data().join("exports"), export_commands(&node));
     printed(&run_script(&directory, &format!("{export} export")));
-    let previous = fs::read(directory.join("export")).expect("written");
+    let previous = fs::read(directory.join("export")).expect("failed to read the file");
     let mut files = tree(&node.data().join("backup")).into_keys();
-    fs::write(files.find(|path| text(path).ends_with(".tsm")).expect("a TSM file"), "x").expect("written");
+    fs::write(files.find(|path| text(path).ends_with(".tsm")).expect("no TSM file found"), "x")
+        .expect("failed to write the file");
     assert!(failure(&run_script(&directory, &format!("{export} export"))).contains(".partial"));
-    assert_eq!(fs::read(directory.join("export")).expect("readable"), previous);
+    assert_eq!(fs::read(directory.join("export")).expect("failed to read the file"), previous);
     assert_eq!(tree(&directory).len(), 2);
 }

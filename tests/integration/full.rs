@@ -38,7 +38,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let ballast = volume.path().join("ballast");
-    std::fs::write(&ballast, vec![1; 40 << 20]).expect("the ballast file fits");
+    std::fs::write(&ballast, vec![1; 40 << 20]).expect("failed to write the ballast file");
 
     let mut accepted = 0;
     let rejected = loop {
@@ -63,7 +63,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let count = |client: &Client| client.query("db", "SELECT count(v) FROM m");
     assert!(count(&client).contains("[[0,"), "{}", count(&client));
 
-    std::fs::remove_file(&ballast).expect("the ballast can be removed");
+    std::fs::remove_file(&ballast).expect("failed to remove the file");
     let freed_at = Instant::now();
     while write(&client, accepted).status != 204 {
         assert!(

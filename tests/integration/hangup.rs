@@ -40,18 +40,18 @@ fn query(statements: &str) -> String {
     post(&format!("/query?db=db&q={}", encode(statements)), "", "")
 }
 
-/// Sends `text` and ends the connection while the server is paused, so that it finds both at once. Returns
-/// the socket of a half-closed connection.
+/// Sends `text` and disconnects while the server is paused, so that it sees the data and the disconnect
+/// together. Returns the socket if the connection is only half-closed.
 fn send(node: &Node, address: &str, text: &str, end: Disconnect) -> Option<TcpStream> {
     node.signal(libc::SIGSTOP);
-    let mut stream = TcpStream::connect(address).expect("the connection works");
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the connection works");
-    stream.write_all(text.as_bytes()).expect("the connection works");
+    let mut stream = TcpStream::connect(address).expect("socket I/O failed");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket I/O failed");
+    stream.write_all(text.as_bytes()).expect("socket I/O failed");
     match end {
-        Disconnect::HalfClose => stream.shutdown(Shutdown::Write).expect("the connection works"),
+        Disconnect::HalfClose => stream.shutdown(Shutdown::Write).expect("socket I/O failed"),
         Disconnect::Close => {}
         Disconnect::Reset => {
-            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("the connection works")
+            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("socket I/O failed")
         }
     }
     let half_closed = matches!(end, Disconnect::HalfClose).then_some(stream);
@@ -61,7 +61,7 @@ fn send(node: &Node, address: &str, text: &str, end: Disconnect) -> Option<TcpSt
 
 fn response(mut stream: impl Read) -> String {
     let mut text = String::new();
-    stream.read_to_string(&mut text).expect("the connection works");
+    stream.read_to_string(&mut text).expect("socket I/O failed");
     text
 }
 
@@ -69,10 +69,10 @@ fn wait_for_points(client: &Client, measurement: &str, count: usize) {
     client.query_until("db", &format!("SELECT count(*) FROM {measurement}"), &format!("[[0,{count}]]"));
 }
 
-/// Returns the id of the running [`ENDLESS`] query.
+/// Returns the ID of the running [`ENDLESS_QUERY`].
 fn endless_query(client: &Client) -> Option<u64> {
     let json: serde_json::Value =
-        serde_json::from_str(&client.query("", "SHOW QUERIES")).expect("the connection works");
+        serde_json::from_str(&client.query("", "SHOW QUERIES")).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array()?;
     rows.iter().find(|row| row[1].as_str().is_some_and(|text| text.contains("holt")))?[0].as_u64()
 }
@@ -140,24 +140,28 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     let node = node_with_points("");
     let client = node.client();
     let stream = send(&node, &client.address, &query(ENDLESS), Disconnect::HalfClose).unwrap();
-    assert_eq!(stream.peek(&mut [0]).unwrap(), 1, "the probe arrives while the query runs");
+    assert_eq!(
+        stream.peek(&mut [0]).unwrap(),
+        1,
+        "the server did not probe the half-closed connection during the query"
+    );
     client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
     let text = response(stream);
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.contains("query interrupted"), "{text}");
 }
 
-/// Starts a response whose second statement is [`ENDLESS`], and reads the first one's result. A close with unread
-/// input would reset the connection.
+/// Sends a chunked query whose second statement is [`ENDLESS_QUERY`], and reads the first statement's result,
+/// because closing a socket with unread input would reset the connection.
 fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
-    let mut stream = TcpStream::connect(&client.address).expect("the connection works");
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the connection works");
+    let mut stream = TcpStream::connect(&client.address).expect("socket I/O failed");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket I/O failed");
     let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
     let request = post(&path, "", "").replace("HTTP/1.1", version);
-    stream.write_all(request.as_bytes()).expect("the connection works");
+    stream.write_all(request.as_bytes()).expect("socket I/O failed");
     wait_until("the query runs", || endless_query(client).is_some());
     let (mut text, mut buffer) = (String::new(), [0; 4096]);
     while !text.contains("}]}]}") {
-        let count = stream.read(&mut buffer).expect("the connection works");
+        let count = stream.read(&mut buffer).expect("socket I/O failed");
         assert!(count > 0, "{text}");
         text += &String::from_utf8_lossy(&buffer[..count]);
     }
@@ -168,9 +172,9 @@ fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
 fn dechunked(mut body: &str) -> String {
     let mut text = String::new();
     loop {
-        let (size, rest) = body.split_once("\r\n").expect("a chunk size");
-        let (chunk, rest) = rest.split_at(usize::from_str_radix(size, 16).expect("a hexadecimal number"));
-        body = rest.strip_prefix("\r\n").expect("the end of a chunk");
+        let (size, rest) = body.split_once("\r\n").expect("missing chunk size");
+        let (chunk, rest) = rest.split_at(usize::from_str_radix(size, 16).expect("invalid chunk size"));
+        body = rest.strip_prefix("\r\n").expect("missing CRLF after a chunk");
         if chunk.is_empty() {
             return text;
         }
@@ -195,7 +199,11 @@ fn a_client_that_half_closes_between_two_chunks_gets_the_whole_response() {
     for version in ["HTTP/1.1", "HTTP/1.0"] {
         let (stream, start) = streaming_response(&client, version);
         stream.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(stream.peek(&mut [0]).unwrap(), 1, "the probe arrives while the query runs");
+        assert_eq!(
+            stream.peek(&mut [0]).unwrap(),
+            1,
+            "the server did not probe the half-closed connection during the query"
+        );
         client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
         let text = start + &response(stream);
         let body = text.split_once("\r\n\r\n").unwrap().1;
@@ -217,7 +225,10 @@ fn a_client_that_half_closes_and_leaves_later_cancels_its_query() {
         if is_streaming {
             stream.shutdown(Shutdown::Write).unwrap();
         }
-        assert!(stream.read(&mut [0; 4096]).unwrap() > 0, "the probe arrives while the query runs");
+        assert!(
+            stream.read(&mut [0; 4096]).unwrap() > 0,
+            "the server did not probe the half-closed connection during the query"
+        );
         drop(stream);
         wait_until("the query is cancelled", || endless_query(&client).is_none());
     }

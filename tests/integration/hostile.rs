@@ -82,7 +82,7 @@ fn hostile_queries_stay_within_limits_during_ingest() {
             assert!(node.resident_bytes() < RESIDENT_BYTES_MAX, "{prefix}: {}", node.resident_bytes());
         }
         drop(stop);
-        writer.join().expect("every batch was accepted")
+        writer.join().expect("the writer thread panicked")
     });
     let count = client.query("db", "SELECT count(v) FROM flow");
     assert!(count.contains(&format!("[0,{}]", batches * BATCH_LINES)), "{count}, {batches} batches");
@@ -90,7 +90,7 @@ fn hostile_queries_stay_within_limits_during_ingest() {
 
 fn find_query_id(client: &Client, text: &str) -> Option<u64> {
     let response = client.query("db", "SHOW QUERIES");
-    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array()?.clone();
     rows.iter().find(|row| row[1].as_str().is_some_and(|query| query.contains(text)))?[0].as_u64()
 }
@@ -106,9 +106,9 @@ fn kill_query_interrupts_a_running_query() {
             id = find_query_id(&client, "holt_winters");
             id.is_some()
         });
-        let id = id.expect("the query was listed");
+        let id = id.expect("the query is not listed");
         assert_eq!(client.query("db", &format!("KILL QUERY {id}")), r#"{"results":[{"statement_id":0}]}"#);
-        let response = query_thread.join().expect("a response");
+        let response = query_thread.join().expect("the query thread panicked");
         assert_eq!(response, r#"{"results":[{"statement_id":0,"error":"query interrupted"}]}"#);
     });
     assert_eq!(find_query_id(&client, "holt_winters"), None);
@@ -119,9 +119,10 @@ fn client_disconnect_cancels_its_query() {
     use std::io::Write;
     let node = node_with_data("");
     let client = node.client();
-    let mut stream = std::net::TcpStream::connect(&client.address).expect("connects");
+    let mut stream = std::net::TcpStream::connect(&client.address).expect("failed to connect");
     let path = format!("/query?db=db&q={}", crate::support::client::encode(ENDLESS));
-    write!(stream, "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n").expect("sent");
+    write!(stream, "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
+        .expect("failed to write to the socket");
     wait_until("the query is listed", || find_query_id(&client, "holt_winters").is_some());
     drop(stream);
     wait_until("the query is gone", || find_query_id(&client, "holt_winters").is_none());

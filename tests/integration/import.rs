@@ -90,6 +90,6 @@ fn write_only_user_can_import_into_existing_database() {
     node.restart();
     let run = import(&node, &path, &["-username", "w", "-password", "p"]);
     assert_eq!(run.status, 0, "{}", run.err);
-    std::fs::write(&path, "failed to write the import file").expect("written");
+    std::fs::write(&path, "CREATE DATABASE other\n").expect("failed to write the file");
     assert_eq!(import(&node, &path, &["-username", "w", "-password", "p"]).status, 1);
 }

@@ -42,8 +42,8 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     let want = ["one", "two"].map(|database| aggregates(&first, database));
     third.kill();
 
-    let dir = tempfile::tempdir().expect("a directory");
-    let (backup_path, address) = (dir.path().to_str().expect("valid UTF-8"), second.client().address);
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), second.client().address);
     let backup = |more: &[&str], backup_path: &str| {
         code_and_output(&tidemarkd(&second, &[&["backup", "-host", &address], more, &[backup_path]].concat()))
     };
@@ -53,8 +53,8 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     assert!(text.contains("MISSING: one.autogen, group ") && text.contains(": 1 of 3 shards: "), "{text}");
     assert!(!text.contains("MISSING: two."), "every shard has a live replica: {text}");
     // A database whose shards all have a live replica is backed up completely.
-    let other = tempfile::tempdir().expect("a directory");
-    let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("valid UTF-8"));
+    let other = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("invalid UTF-8"));
     assert_eq!(code, Some(0), "{text}");
 
     // Restore recovers the available shards and reports the missing ones.

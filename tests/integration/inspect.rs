@@ -38,9 +38,9 @@ fn files(dir: &Path, out: &mut Vec<PathBuf>) {
 /// Runs the shell against a node.
 fn tidemark(node: &Node, arguments: &[&str]) -> Output {
     let address = node.client().address;
-    let (host, port) = address.rsplit_once(':').expect("an address");
+    let (host, port) = address.rsplit_once(':').expect("address has no port");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
-    command.args(["-host", host, "-port", port]).args(arguments).output().expect("run the command")
+    command.args(["-host", host, "-port", port]).args(arguments).output().expect("failed to run the command")
 }
 
 /// Returns the lines of an export, sorted.
@@ -115,19 +115,19 @@ fn export_of_a_killed_server_matches_its_query_results() {
 /// Asserts that importing the stopped node's export into a new node reproduces `from_server`.
 fn assert_export_round_trips(node: &Node, from_server: &str) {
     let saved = node.data().join("saved.gz");
-    let path = saved.to_str().expect("valid UTF-8");
+    let path = saved.to_str().expect("invalid UTF-8");
     printed(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
     let other = Node::start("");
     printed(&tidemark(&other, &["-import", "-path", path, "-compressed"]));
     assert_eq!(sorted(&printed(&tidemark(&other, &["-export"]))), sorted(from_server));
-    fs::remove_file(saved).expect("removed");
+    fs::remove_file(saved).expect("failed to remove the file");
 }
 
 fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut paths = Vec::new();
     files(dir, &mut paths);
     paths.sort();
-    paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("read"))).collect()
+    paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("failed to read the file"))).collect()
 }
 
 #[test]
@@ -145,11 +145,11 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let mut paths = Vec::new();
     files(&node.data().join("data/data"), &mut paths);
     let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
-    let path = path.expect("a file");
-    let mut bytes = fs::read(path).expect("read");
+    let path = path.expect("no TSM file found");
+    let mut bytes = fs::read(path).expect("failed to read the file");
     // This byte is in the data of the first block.
     bytes[200] ^= 1;
-    fs::write(path, &bytes).expect("written");
+    fs::write(path, &bytes).expect("failed to write the file");
 
     let verified = tidemarkd(&node, &["inspect", "verify"]);
     let stderr = String::from_utf8_lossy(&verified.stderr);
@@ -161,6 +161,6 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let (saved, complete) = (saved.lines().count(), complete.lines().count());
     assert!(saved < complete && saved > complete / 2, "{saved} of {complete} lines");
 
-    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("valid UTF-8")]));
+    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("invalid UTF-8")]));
     assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");
 }

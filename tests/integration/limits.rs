@@ -120,8 +120,8 @@ fn cors_headers_and_request_ids_are_returned() {
 }
 
 /// A query that runs until it is killed.
-const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m WHERE time >= 0s AND time < 20000s \
-                       GROUP BY time(100ms) FILL(previous)";
+const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m \
+                       WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
 #[test]
 fn admin_can_kill_a_query_at_the_concurrency_limit() {
@@ -141,7 +141,7 @@ fn admin_can_kill_a_query_at_the_concurrency_limit() {
         wait_until("the query is listed", || {
             // SHOW QUERIES is never rejected and does not use a query slot.
             let listed = query(&client, user, "SHOW QUERIES");
-            let json: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
+            let json: serde_json::Value = serde_json::from_str(&listed).expect("response is not JSON");
             let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
             let endless =
                 |row: &&serde_json::Value| row[1].as_str().is_some_and(|text| text.contains("holt"));
@@ -153,7 +153,7 @@ fn admin_can_kill_a_query_at_the_concurrency_limit() {
         assert_eq!(query(&client, user, "SELECT v FROM m"), rejected);
         assert!(query(&client, root, "SELECT v FROM m").contains("[1,1]"));
         assert!(!query(&client, root, &format!("KILL QUERY {}", id.unwrap_or(0))).contains("error"));
-        assert!(endless.join().expect("a response").contains("query interrupted"));
+        assert!(endless.join().expect("the query thread panicked").contains("query interrupted"));
     });
     assert!(query(&client, user, "SELECT v FROM m").contains("[1,1]"));
 }

@@ -47,7 +47,7 @@ fn low_fd_limit_works_and_health_reports_exhaustion() {
     wait_until("/health reports descriptor exhaustion", || {
         while node.descriptors() < FD_LIMIT - 4 {
             let open = node.descriptors();
-            connections.push(TcpStream::connect(&client.address).expect("a connection"));
+            connections.push(TcpStream::connect(&client.address).expect("failed to connect"));
             // The count may not rise, because the server may close a file as it accepts the connection.
             let started = Instant::now();
             while node.descriptors() <= open && started.elapsed() < Duration::from_secs(1) {
@@ -69,12 +69,13 @@ fn low_fd_limit_works_and_health_reports_exhaustion() {
 #[test]
 fn forward_clock_jump_does_not_expire_data() {
     let mut node = Node::start("[retention]\ncheck-interval = \"1s\"\n");
-    let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64;
+    let now_ns =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
     node.stop();
     // Simulate the jump by setting the persisted time ten years back.
     let saved_ns = now_ns - 3_650 * DAY_NS;
     std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n"))
-        .expect("the clock file is writable");
+        .expect("failed to write the file");
     node.restart();
     wait_until("the clock jump is logged", || node.log().contains("the clock is ahead"));
     let client = node.client();

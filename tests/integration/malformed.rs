@@ -180,8 +180,8 @@ fn queries() -> Vec<Case> {
 
 /// Sends raw bytes and returns the status line of the response.
 fn status_line(client: &Client, bytes: &[u8]) -> String {
-    let mut stream = TcpStream::connect(&client.address).expect("the server accepts");
-    stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout can be set");
+    let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
+    stream.set_read_timeout(Some(Duration::from_secs(10))).expect("failed to set the timeout");
     let _ = stream.write_all(bytes);
     let mut response = Vec::new();
     let mut chunk = [0; 1024];
@@ -236,7 +236,8 @@ fn malformed_requests_match_influxdb_and_change_nothing() {
         ),
         (
             "a chunk without length",
-            b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\nm v=3 1\r\n0\r\n\r\n",
+            b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n\
+              zz\r\nm v=3 1\r\n0\r\n\r\n",
             bad_request,
         ),
         ("HTTP/1.0", b"GET /ping HTTP/1.0\r\n\r\n", "HTTP/1.0 204 No Content"),
@@ -247,9 +248,9 @@ fn malformed_requests_match_influxdb_and_change_nothing() {
     let lines = "m v=4 1\n".repeat(10_000);
     let mut truncated = b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nContent-Length: 90000\r\n\r\n".to_vec();
     truncated.extend_from_slice(lines.as_bytes());
-    let mut stream = TcpStream::connect(&client.address).expect("the server accepts");
-    stream.write_all(&truncated).expect("sent");
-    stream.shutdown(std::net::Shutdown::Write).expect("shut down");
+    let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
+    stream.write_all(&truncated).expect("failed to write to the socket");
+    stream.shutdown(std::net::Shutdown::Write).expect("failed to shut down the socket");
     let _ = stream.read_to_end(&mut Vec::new());
     let mut oversized =
         b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();

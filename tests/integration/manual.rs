@@ -30,7 +30,7 @@ fn examples_produce_the_documented_output() {
             continue;
         }
         let node = Node::start("");
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
         for example in &examples {
             if let Err(problem) = example.run(&node.client(), directory.path()) {
                 panic!("{}: {problem}", path.display());
@@ -82,7 +82,7 @@ fn root() -> &'static Path {
 /// Returns the Markdown files that Git tracks, relative to the repository root.
 fn tracked_pages() -> Vec<PathBuf> {
     let output = Command::new("git").args(["ls-files", "-z", "*.md"]).current_dir(root()).output();
-    let output = output.expect("git can be run");
+    let output = output.expect("failed to run git");
     assert!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).split_terminator('\0').map(PathBuf::from).collect()
 }
@@ -221,7 +221,7 @@ fn run_command(script: &str, expected: &str, client: &Client, directory: &Path) 
         .current_dir(directory)
         .stdin(Stdio::null())
         .output()
-        .expect("bash can be run");
+        .expect("failed to run bash");
     let (expected, actual) = (redirect(expected), String::from_utf8_lossy(&output.stdout));
     if output.status.success() && lines_match(&lines(&expected), &lines(&actual)) {
         return Ok(());

@@ -24,12 +24,12 @@ const WEEK: i64 = 7 * 24 * HOUR;
 type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
 
 fn tsm(path: &Path, values: Values<'_>) {
-    fs::create_dir_all(path.parent().expect("a directory")).expect("create the directory");
-    let mut writer = TsmWriter::create(path).expect("create the TSM file");
+    fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
+    let mut writer = TsmWriter::create(path).expect("failed to create the TSM file");
     for (key, times, values) in values {
-        assert!(writer.add(key.as_bytes(), times, values).expect("written"));
+        assert!(writer.add(key.as_bytes(), times, values).expect("failed to write the file"));
     }
-    writer.finish().expect("finished");
+    writer.finish().expect("failed to finish the TSM file");
 }
 
 fn group(id: u64, start: i64) -> Group {
@@ -66,7 +66,8 @@ fn source(root: &Path) {
         ],
     );
     // A tombstone applies only to its own file, not to later ones.
-    fs::write(shard(1).join("000000001-000000001.tombstone"), "m,host=a!b#!~#v\n").expect("written");
+    fs::write(shard(1).join("000000001-000000001.tombstone"), "m,host=a!b#!~#v\n")
+        .expect("failed to write the file");
     tsm(
         &shard(1).join("000000002-000000001.tsm"),
         &[
@@ -102,7 +103,7 @@ fn source(root: &Path) {
     }];
     // Use influxd's hash format, with a lower cost.
     let hash = bcrypt::hash_with_salt("secret", 4, [9; 16])
-        .expect("hashes")
+        .expect("failed to hash the password")
         .format_for_version(bcrypt::Version::TwoA);
     let user =
         |name: &str, admin, privileges| User { name: name.to_owned(), hash: hash.clone(), admin, privileges };
@@ -110,8 +111,8 @@ fn source(root: &Path) {
     let users = vec![user("root", true, Vec::new()), user("reader", false, vec![reads])];
     let metadata =
         InfluxMeta { databases, users, last_group_id: 2, last_shard_id: 2, ..InfluxMeta::default() };
-    fs::create_dir_all(root.join("meta")).expect("create the directory");
-    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("written");
+    fs::create_dir_all(root.join("meta")).expect("failed to create the directory");
+    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("failed to write the file");
 }
 
 fn check_values(node: &Node) {
@@ -136,7 +137,7 @@ fn check_values(node: &Node) {
 fn influxdb_data_survives_import_and_export() {
     let mut node = Node::start("");
     node.stop();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
     source(&from);
     let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("valid UTF-8")]));
@@ -183,9 +184,9 @@ fn influxdb_data_survives_import_and_export() {
 #[test]
 fn online_import_keeps_live_writes_and_pauses_until_finish() {
     let node = Node::start("");
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     source(dir.path());
-    let (from, client) = (dir.path().to_str().expect("valid UTF-8"), node.client());
+    let (from, client) = (dir.path().to_str().expect("invalid UTF-8"), node.client());
     let import = |flags: &[&str]| {
         let arguments = [&["move-in", "-host", client.address.as_str()], flags, &[from]].concat();
         tidemarkd(&node, &arguments)
@@ -218,17 +219,17 @@ fn online_import_keeps_live_writes_and_pauses_until_finish() {
 fn import_reports_corruption_with_file_and_offset() {
     let mut node = Node::start("");
     node.stop();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     source(dir.path());
     let path = dir.path().join("data/plant/autogen/2/000000001-000000001.tsm");
-    let mut bytes = fs::read(&path).expect("read");
+    let mut bytes = fs::read(&path).expect("failed to read the file");
     bytes[12] ^= 1;
     fs::write(&path, &bytes).expect("written");
     let output = tidemarkd(&node, &["move-in", dir.path().to_str().expect("valid UTF-8")]);
     let out = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{out}");
     assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block checksum mismatch"), "{out}");
-    assert_eq!(fs::read(&path).expect("read"), bytes, "the import modified the source");
+    assert_eq!(fs::read(&path).expect("failed to read the file"), bytes, "the import modified the source");
 }
 
 /// Creates an InfluxDB directory with `count` weekly shards.
@@ -244,9 +245,9 @@ pub fn weeks(root: &Path, count: i64) {
         policies: vec![policy("autogen", 0, groups)],
         continuous_queries: Vec::new(),
     }];
-    fs::create_dir_all(root.join("meta")).expect("create the directory");
+    fs::create_dir_all(root.join("meta")).expect("failed to create the directory");
     let metadata = InfluxMeta { databases, ..InfluxMeta::default() };
-    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("written");
+    fs::write(root.join("meta/meta.db"), metadata.to_bytes()).expect("failed to write the file");
 }
 
 /// A killed import resumes with the unfinished shard groups, without losing or duplicating values.
@@ -254,9 +255,9 @@ pub fn weeks(root: &Path, count: i64) {
 fn killed_import_resumes_without_loss() {
     const WEEKS: i64 = 40;
     let (kills, seed) = (env_number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     weeks(dir.path(), WEEKS);
-    let from = dir.path().to_str().expect("valid UTF-8");
+    let from = dir.path().to_str().expect("invalid UTF-8");
     let (mut random, mut killed) = (Random::new(seed), 0);
     while killed < kills {
         let mut node = Node::start("");
@@ -266,11 +267,11 @@ fn killed_import_resumes_without_loss() {
             let mut child =
                 command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("spawn the child");
             std::thread::sleep(Duration::from_millis(random.below(2_000)));
-            if child.try_wait().expect("a child").is_some() {
+            if child.try_wait().expect("failed to poll the process").is_some() {
                 break;
             }
-            child.kill().expect("kill the child");
-            child.wait().expect("wait for the child");
+            child.kill().expect("failed to kill the process");
+            child.wait().expect("failed to wait for the process");
             killed += 1;
         }
         printed(&tidemarkd(&node, &["move-in", from]));
@@ -287,26 +288,26 @@ fn killed_import_resumes_without_loss() {
 #[ignore = "needs root: scripts/test-long ownership"]
 fn files_imported_as_root_belong_to_the_directory_owner() {
     const NOBODY: u32 = 65_534;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let root = dir.path();
     source(&root.join("from"));
     // Other users may not have access to the build directory.
-    fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("copied");
-    fs::create_dir(root.join("data")).expect("create the directory");
+    fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("failed to copy the file");
+    fs::create_dir(root.join("data")).expect("failed to create the directory");
     for path in [root.to_owned(), root.join("data")] {
-        chown(path, Some(NOBODY), Some(NOBODY)).expect("chown as root");
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("failed to change the owner");
     }
     let output = Command::new(root.join("tidemarkd"))
         .args(["move-in", "-config", "/dev/null", "from"])
         .current_dir(root)
         .output()
-        .expect("run the command");
+        .expect("failed to run the command");
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(out.contains("source values") && err.is_empty(), "{out}{err}");
     let (mut dirs, mut files) = (vec![root.join("data")], 0);
     while let Some(next) = dirs.pop() {
-        for entry in fs::read_dir(next).expect("listed").flatten() {
-            let file_info = fs::symlink_metadata(entry.path()).expect("the file exists");
+        for entry in fs::read_dir(next).expect("failed to list the directory").flatten() {
+            let file_info = fs::symlink_metadata(entry.path()).expect("failed to stat the file");
             assert_eq!(file_info.uid(), NOBODY, "{}", entry.path().display());
             files += 1;
             dirs.extend(file_info.is_dir().then(|| entry.path()));
@@ -320,7 +321,7 @@ fn an_existing_infinite_policy_is_not_shortened() {
     let mut node = Node::start("[engine]\ncores = 1");
     let source_directory = node.data().join("source");
     source(&source_directory);
-    let (from, client) = (source_directory.to_str().expect("valid UTF-8"), node.client());
+    let (from, client) = (source_directory.to_str().expect("invalid UTF-8"), node.client());
     client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
     let check = || {
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
@@ -343,7 +344,7 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
         let node = Node::start("[engine]\ncores = 1");
         let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data().join(name));
         source(&from);
-        let (from, client) = (from.to_str().expect("valid UTF-8"), node.client());
+        let (from, client) = (from.to_str().expect("invalid UTF-8"), node.client());
         if !is_legacy {
             client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
         }
@@ -351,7 +352,7 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
         assert_eq!(tidemarkd(&node, &["move-in", "-host", &client.address, from]).status.code(), Some(1));
         if is_legacy {
             for name in [".tidemark-work", "paused"] {
-                fs::remove_file(work.join(name)).expect("removed");
+                fs::remove_file(work.join(name)).expect("failed to remove the file");
             }
         }
         let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };

@@ -25,31 +25,32 @@ const LIST_QUERIES: [u8; 1] = [1];
 /// Sends an RPC and returns the first event of its response.
 fn send_rpc(stream: &mut TcpStream, state: &mut ClientState, method: u16, body: Vec<u8>) -> ClientEvent {
     let request = OutgoingRequest { call: method, is_urgent: false, body, deadline_ms: None, window: 1_000 };
-    let number = state.start_call(request).expect("a free number");
+    let number = state.start_call(request).expect("no free stream number");
     loop {
         state.write_frames(0);
         let unsent = state.wire.unsent().to_vec();
-        stream.write_all(&unsent).expect("the node reads");
+        stream.write_all(&unsent).expect("failed to write to the socket");
         state.wire.mark_sent(unsent.len());
         if !state.is_sent(number) {
             continue;
         }
-        let count = stream.read(state.wire.read_buffer()).expect("the node responds");
+        let count = stream.read(state.wire.read_buffer()).expect("failed to read the response");
         assert!(count > 0, "the node has closed the connection");
         state.wire.mark_received(count, 0);
-        if let Some(event) = state.next_event().expect("valid frames") {
+        if let Some(event) = state.next_event().expect("invalid RPC frame") {
             return event;
         }
     }
 }
 
 fn connect(port: u16) -> TcpStream {
-    TcpStream::connect(("127.0.0.1", port)).expect("the node listens")
+    TcpStream::connect(("127.0.0.1", port)).expect("failed to connect")
 }
 
 /// Performs the client side of the RPC handshake.
 fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S, RequestLimits), String> {
-    let wall_ns = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64;
+    let wall_ns =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
     let window = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
     let identity = Identity { cluster: 0, node: 0, wall_ns, limits: window, nonce: [1; 16] };
     let secret = (!secret.is_empty()).then(|| Secret::new(secret.as_bytes()));
@@ -58,7 +59,7 @@ fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S,
         let bytes_needed = handshake.bytes_needed();
         stream.write_all(&handshake.output()).map_err(|error| error.to_string())?;
         if bytes_needed == 0 {
-            return Ok((stream, handshake.finish().expect("the handshake is complete").peer.limits));
+            return Ok((stream, handshake.finish().expect("the handshake is incomplete").peer.limits));
         }
         let mut bytes = vec![0; bytes_needed];
         stream.read_exact(&mut bytes).map_err(|error| error.to_string())?;
@@ -77,14 +78,14 @@ fn rpc_port(node: &Node) -> u16 {
         port = digits.and_then(|digits| digits.parse().ok());
         port.is_some()
     });
-    port.expect("the port was logged")
+    port.expect("the RPC port was not logged")
 }
 
 #[test]
 fn rpc_requires_the_secret_and_logs_mismatch_once() {
     let node = Node::start(&format!("[nodes]\nshared-secret = \"{SECRET}\"\n"));
     let port = rpc_port(&node);
-    let (mut stream, window) = perform_handshake(connect(port), SECRET).expect("the secret is accepted");
+    let (mut stream, window) = perform_handshake(connect(port), SECRET).expect("the secret was rejected");
     let mut state = ClientState::new(window, 0);
     let unknown = send_rpc(&mut stream, &mut state, UNKNOWN_METHOD, vec![1; 100_000]);
     assert!(matches!(unknown, ClientEvent::Reset { code: ResetCode::Unsupported, .. }), "{unknown:?}");
@@ -93,7 +94,7 @@ fn rpc_requires_the_secret_and_logs_mismatch_once() {
 
     for _ in 0..3 {
         let error = perform_handshake(connect(port), "not known to any node of the cluster")
-            .expect_err("another secret");
+            .expect_err("a wrong secret was accepted");
         assert!(error.contains("different secrets"), "{error}");
     }
     let count = || node.log().matches("different secrets").count();
@@ -104,9 +105,9 @@ fn rpc_requires_the_secret_and_logs_mismatch_once() {
 
 #[test]
 fn rpc_over_tls_requires_a_client_certificate() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = dir.path().join("pem");
-    std::fs::write(&file, LOCALHOST).expect("a file");
+    std::fs::write(&file, LOCALHOST).expect("failed to write the file");
     let file = file.display();
     let node = Node::start(&format!("[nodes]\ncertificate = \"{file}\"\nca = \"{file}\"\n"));
     let port = rpc_port(&node);
@@ -115,14 +116,14 @@ fn rpc_over_tls_requires_a_client_certificate() {
     roots.add_parsable_certificates(trusted.clone());
     let builder =
         rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    let builder = builder.with_safe_default_protocol_versions().expect("known versions");
+    let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
     let builder = builder.with_root_certificates(roots);
-    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("a key");
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("invalid private key");
     let with_certificate =
-        builder.clone().with_client_auth_cert(trusted, key).expect("a key of the certificate");
+        builder.clone().with_client_auth_cert(trusted, key).expect("key does not match the certificate");
     let connect_tls = |config: rustls::ClientConfig| {
-        let name = "127.0.0.1".try_into().expect("a name");
-        let tls = rustls::ClientConnection::new(config.into(), name).expect("a good configuration");
+        let name = "127.0.0.1".try_into().expect("invalid server name");
+        let tls = rustls::ClientConnection::new(config.into(), name).expect("failed to create a TLS client");
         perform_handshake(rustls::StreamOwned::new(tls, connect(port)), "").map(|_| ())
     };
     assert_eq!(connect_tls(with_certificate), Ok(()));
@@ -134,8 +135,11 @@ fn rpc_over_tls_requires_a_client_certificate() {
 #[test]
 fn server_serves_clients_without_an_rpc_port() {
     let mut node = Node::start("");
-    let occupied = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let occupied = occupied.local_addr().map(|address| (occupied, address.to_string())).expect("an address");
+    let occupied = TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
+    let occupied = occupied
+        .local_addr()
+        .map(|address| (occupied, address.to_string()))
+        .expect("failed to get the local address");
     // One address is in use. The other is reachable from other hosts but has no authentication configured.
     for address in [occupied.1.as_str(), "0.0.0.0:0"] {
         node.stop();

@@ -81,7 +81,7 @@ fn series(labels: &[(&str, &str)], samples: &[(i64, f64)]) -> Series {
 }
 
 fn compressed(message: &impl Message) -> Vec<u8> {
-    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).expect("compresses")
+    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).expect("failed to compress")
 }
 
 fn read(client: &Client, start_ms: i64, end_ms: i64, matchers: &[(i32, &str, &str)]) -> Vec<Series> {
@@ -92,8 +92,8 @@ fn read(client: &Client, start_ms: i64, end_ms: i64, matchers: &[(i32, &str, &st
     assert_eq!(reply.0.status, 200, "{}", reply.0.body);
     assert_eq!(reply.0.header("content-type"), Some("application/x-protobuf"));
     assert_eq!(reply.0.header("content-encoding"), Some("snappy"));
-    let bytes = snap::raw::Decoder::new().decompress_vec(&reply.1).expect("decompresses");
-    ReadResponse::decode(bytes.as_slice()).expect("a valid response").results.remove(0).series
+    let bytes = snap::raw::Decoder::new().decompress_vec(&reply.1).expect("failed to decompress");
+    ReadResponse::decode(bytes.as_slice()).expect("failed to decode the response").results.remove(0).series
 }
 
 #[test]
@@ -162,7 +162,9 @@ fn invalid_samples_do_not_block_valid_ones() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE prom; CREATE RETENTION POLICY day ON prom DURATION 1d REPLICATION 1");
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .expect("system time is before 1970");
     let now_ms = now.as_millis() as i64;
     let id = |at: usize| format!("{at:0400}");
     let good = |at: usize| series(&[("__name__", "good"), ("id", &id(at))], &[(now_ms, 1.0)]);
@@ -205,11 +207,12 @@ fn invalid_requests_are_rejected() {
     assert_eq!(write("/api/v1/prom/write", b"").status, 400);
     assert_eq!(write("/api/v1/prom/write?db=nope", b"\0").status, 404);
     assert_eq!(write("/api/v1/prom/write?db=prom", b"no snappy at all").status, 400);
-    let invalid_protobuf = snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("compresses");
+    let invalid_protobuf =
+        snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("failed to compress");
     assert_eq!(write("/api/v1/prom/write?db=prom", &invalid_protobuf).status, 400);
     // A header that claims 4 GB, then a decompression bomb.
     assert_eq!(write("/api/v1/prom/write?db=prom", b"\xff\xff\xff\xff\x0f\0").status, 413);
-    let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("compresses");
+    let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("failed to compress");
     assert!(bomb.len() < 100_000);
     assert_eq!(write("/api/v1/prom/write?db=prom", &bomb).status, 413);
     let two = ReadRequest { queries: vec![Query::default(), Query::default()] };

@@ -34,7 +34,8 @@ const CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "the outer time zone does not apply to subquery windows",
-        "SELECT * FROM (SELECT count(f) AS x FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(5h)) tz('Asia/Kolkata')",
+        "SELECT * FROM (SELECT count(f) AS x FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(5h)) \
+         tz('Asia/Kolkata')",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[0,9]]}]"#,
     ),
     (
@@ -74,7 +75,8 @@ const CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "fill(previous) also applies to auxiliary fields",
-        "SELECT max(f), s FROM cpu WHERE time >= 0 AND time < 80s AND host = 'a' GROUP BY time(20s) fill(previous)",
+        "SELECT max(f), s FROM cpu WHERE time >= 0 AND time < 80s AND host = 'a' \
+         GROUP BY time(20s) fill(previous)",
         r#""series":[{"name":"cpu","columns":["time","max","s"],"values":[[0,4,"s0"],[20000000000,3,"s1"],[40000000000,5,"s1"],[60000000000,5,"s1"]]}]"#,
     ),
     (
@@ -94,7 +96,8 @@ const CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "subquery series are interleaved by window",
-        "SELECT x FROM (SELECT last(f) AS x FROM cpu WHERE time >= 0 AND time < 40s GROUP BY time(20s), host)",
+        "SELECT x FROM (SELECT last(f) AS x FROM cpu WHERE time >= 0 AND time < 40s \
+         GROUP BY time(20s), host)",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[0,1],[0,0.5],[20000000000,3],[20000000000,2.5]]}]"#,
     ),
     (
@@ -104,7 +107,8 @@ const CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "subquery fill restarts whenever the tags change",
-        "SELECT count(x) FROM (SELECT max(f) AS x FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(20s), host fill(0))",
+        "SELECT count(x) FROM (SELECT max(f) AS x FROM cpu WHERE time >= 0 AND time < 60s \
+         GROUP BY time(20s), host fill(0))",
         r#""series":[{"name":"cpu","columns":["time","count"],"values":[[0,18]]}]"#,
     ),
     (
@@ -140,7 +144,8 @@ const CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "LIMIT counts the windows that cumulative_sum emits",
-        "SELECT cumulative_sum(sum(f)) FROM cpu WHERE host = 'b' AND time >= 0 AND time < 100s GROUP BY time(10s) LIMIT 2",
+        "SELECT cumulative_sum(sum(f)) FROM cpu WHERE host = 'b' AND time >= 0 AND time < 100s \
+         GROUP BY time(10s) LIMIT 2",
         r#""series":[{"name":"cpu","columns":["time","cumulative_sum"],"values":[[0,0.5],[20000000000,3]]}]"#,
     ),
     (
@@ -254,7 +259,7 @@ fn show_tag_values_filters_time_by_shard_group() {
     assert_eq!(client.write("db=db", &lines).status, 204);
     let values = |condition: &str| -> Vec<String> {
         let response = client.query("db", &format!("SHOW TAG VALUES WITH KEY = h {condition}"));
-        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+        let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
         let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
         rows.iter().map(|row| row[1].as_str().unwrap_or_default().to_owned()).collect()
     };
@@ -276,7 +281,7 @@ fn explain_estimate_reports_what_a_select_would_read() {
     assert_eq!(client.write("db=db", &lines).status, 204);
     let estimate = |statement: &str| -> Vec<String> {
         let response = client.query("db", &format!("EXPLAIN ESTIMATE {statement}"));
-        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+        let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
         assert_eq!(json["results"][0]["series"][0]["columns"][0], "QUERY ESTIMATE", "{response}");
         let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
         rows.iter().map(|row| row[0].as_str().unwrap_or_default().to_owned()).collect()

@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::support::{Node, free_port, wait_until};
 
 fn connect(node: &Node) -> TcpStream {
-    let stream = TcpStream::connect(node.client().address).expect("the server accepts");
-    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
+    let stream = TcpStream::connect(node.client().address).expect("failed to connect");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("failed to set the timeout");
     stream
 }
 
@@ -16,11 +16,11 @@ fn connect(node: &Node) -> TcpStream {
 fn read_response(stream: &mut TcpStream, ending: &str) -> String {
     let (mut received, mut chunk) = (Vec::new(), [0; 1024]);
     while !received.ends_with(ending.as_bytes()) {
-        let count = stream.read(&mut chunk).expect("a response");
+        let count = stream.read(&mut chunk).expect("failed to read the response");
         assert!(count > 0, "closed after {}", String::from_utf8_lossy(&received));
         received.extend_from_slice(&chunk[..count]);
     }
-    String::from_utf8(received).expect("text")
+    String::from_utf8(received).expect("invalid UTF-8")
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn connection_is_reusable_after_a_rejected_write() {
         "/api/v2/write?bucket=missing",
     ] {
         let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n");
-        stream.write_all(head.as_bytes()).expect("sent");
+        stream.write_all(head.as_bytes()).expect("failed to write to the socket");
         // Send the body in a separate packet.
         std::thread::sleep(Duration::from_millis(20));
-        stream.write_all(&[b'x'; 100_000]).expect("sent");
+        stream.write_all(&[b'x'; 100_000]).expect("failed to write to the socket");
         let response = read_response(&mut stream, "\n");
         assert!(
             response.starts_with("HTTP/1.1 40") && !response.contains("onnection: close"),
@@ -46,7 +46,7 @@ fn connection_is_reusable_after_a_rejected_write() {
         );
         stream
             .write_all(b"POST /query?q=SHOW+DATABASES HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
-            .expect("sent");
+            .expect("failed to write to the socket");
         assert!(read_response(&mut stream, "\n").contains("\"databases\""), "{path}");
     }
 }
@@ -57,13 +57,13 @@ fn client_receives_error_after_large_rejected_body() {
     let mut stream = connect(&node);
     let length = 30_000_000;
     let head = format!("POST /write?db=missing HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
-    stream.write_all(head.as_bytes()).expect("sent");
+    stream.write_all(head.as_bytes()).expect("failed to write to the socket");
     // Like most HTTP libraries, send the whole body before reading the response.
-    stream.write_all(&vec![b'x'; length]).expect("the server reads the whole body");
+    stream.write_all(&vec![b'x'; length]).expect("failed to send the body");
     let response = read_response(&mut stream, "\n");
     assert!(response.starts_with("HTTP/1.1 404") && response.contains("Connection: close"), "{response}");
     assert!(response.contains(r#"database not found: \"missing\""#), "{response}");
-    assert_eq!(stream.read(&mut [0; 10]).expect("end of stream"), 0);
+    assert_eq!(stream.read(&mut [0; 10]).expect("failed to read to the end of the stream"), 0);
 }
 
 #[test]
@@ -106,7 +106,9 @@ fn unescaped_characters_in_urls_are_accepted() {
         ("GET /query?q=\u{feff}SHOW+DATABASES", r#"[["plant-1"]]"#),
     ] {
         let mut stream = connect(&node);
-        stream.write_all(format!("{request} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).expect("sent");
+        stream
+            .write_all(format!("{request} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
+            .expect("failed to write to the socket");
         let response = read_response(&mut stream, "\n");
         assert!(response.starts_with("HTTP/1.1 200") && response.contains(expected), "{request}: {response}");
     }
@@ -118,7 +120,9 @@ fn write_without_content_length_is_rejected() {
     node.client().query("", "CREATE DATABASE db");
     for path in ["/write?db=db", "/api/v2/write?bucket=db", "/api/v1/prom/write?db=db"] {
         let mut stream = connect(&node);
-        stream.write_all(format!("POST {path} HTTP/1.0\r\n\r\nm v=1").as_bytes()).expect("sent");
+        stream
+            .write_all(format!("POST {path} HTTP/1.0\r\n\r\nm v=1").as_bytes())
+            .expect("failed to write to the socket");
         let response = read_response(&mut stream, "\n");
         assert!(response.starts_with("HTTP/1.0 411 Length Required"), "{path}: {response}");
     }
@@ -153,11 +157,11 @@ fn crlf_and_byte_order_mark_are_accepted() {
     assert_eq!(client.write("db=v1", text).status, 204);
     assert_eq!(client.request("POST", "/api/v2/write?bucket=v2", &[], text.as_bytes()).status, 204);
     UdpSocket::bind("127.0.0.1:0")
-        .expect("a port")
+        .expect("failed to bind a socket")
         .send_to(text.as_bytes(), ("127.0.0.1", udp))
-        .expect("sent");
-    let mut stream = TcpStream::connect(("127.0.0.1", tcp)).expect("connected");
-    stream.write_all(text.as_bytes()).expect("sent");
+        .expect("failed to write to the socket");
+    let mut stream = TcpStream::connect(("127.0.0.1", tcp)).expect("failed to connect");
+    stream.write_all(text.as_bytes()).expect("failed to write to the socket");
     drop(stream);
     for database in ["v1", "v2", "udp", "tcp"] {
         let query = || {

@@ -11,14 +11,14 @@ fn query(client: &Client, headers: &[(&str, &str)], statement: &str) -> Reply {
 }
 
 fn now_seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs()
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_secs()
 }
 
 /// Returns the sorted rows of SHOW REJECTS as reason, line, precision and sender.
 fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[String; 4]> {
     let reply = query(client, headers, &format!("SHOW REJECTS ON {database}"));
     assert_eq!(reply.status, 200, "{}", reply.body);
-    let json: serde_json::Value = serde_json::from_str(&reply.body).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&reply.body).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     let text = |row: &serde_json::Value, at: usize| row[at].as_str().unwrap_or_default().to_owned();
     let mut found: Vec<_> =
@@ -36,7 +36,8 @@ fn rejected_lines_are_listed_and_survive_restart() {
     assert_eq!(client.write("db=db&precision=s", &format!("m v=1 {now}")).status, 204);
     let lines = format!("m v=\"x\" {now}\nm v=2 {now}\nm v= {now}\nm v=3 5\n\nm,time=a v=1 {now}");
     assert_eq!(client.write("db=db&precision=s&u=eva&p=x", &lines).status, 400);
-    let conflict = "field type conflict: input field \"v\" on measurement \"m\" is type string, already exists as type float";
+    let conflict = "field type conflict: input field \"v\" on measurement \"m\" is type string, \
+                    already exists as type float";
     let time_tag = "invalid tag key: input tag \"time\" on measurement \"m\" is invalid";
     let expected = [
         (conflict, format!("m v=\"x\" {now}")),
@@ -77,7 +78,7 @@ struct PersistentConnection(BufReader<TcpStream>);
 
 impl PersistentConnection {
     fn open(client: &Client) -> Self {
-        Self(BufReader::new(TcpStream::connect(&client.address).expect("connected")))
+        Self(BufReader::new(TcpStream::connect(&client.address).expect("failed to connect")))
     }
 
     /// Writes `lines` and returns the status line of the response.
@@ -85,17 +86,21 @@ impl PersistentConnection {
         let length = lines.len();
         let head =
             format!("POST /write?db={database} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
-        self.0.get_mut().write_all((head + lines).as_bytes()).expect("sent");
+        self.0.get_mut().write_all((head + lines).as_bytes()).expect("failed to write to the socket");
         let (mut status_line, mut line, mut length) = (String::new(), String::new(), 0);
-        self.0.read_line(&mut status_line).expect("a response");
+        self.0.read_line(&mut status_line).expect("failed to read the response");
         while line != "\r\n" {
             line.clear();
-            assert_ne!(self.0.read_line(&mut line).expect("a header"), 0, "connection closed mid-response");
+            assert_ne!(
+                self.0.read_line(&mut line).expect("failed to read the response"),
+                0,
+                "connection closed mid-response"
+            );
             if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
-                length = value.trim().parse().expect("a number");
+                length = value.trim().parse().expect("invalid number");
             }
         }
-        self.0.read_exact(&mut vec![0; length]).expect("a body");
+        self.0.read_exact(&mut vec![0; length]).expect("failed to read the response");
         status_line
     }
 }
@@ -129,8 +134,8 @@ fn show_rejects_requires_write_privilege() {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
     query(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
-    let users = "CREATE DATABASE db; CREATE USER r WITH PASSWORD 'r'; CREATE USER w WITH PASSWORD 'w'; GRANT READ ON db TO r; \
-                 GRANT WRITE ON db TO w";
+    let users = "CREATE DATABASE db; CREATE USER r WITH PASSWORD 'r'; CREATE USER w WITH PASSWORD 'w'; \
+                 GRANT READ ON db TO r; GRANT WRITE ON db TO w";
     query(&client, &[("Authorization", "Token root:x")], users);
     assert_eq!(query(&client, &[("Authorization", "Token r:r")], "SHOW REJECTS ON db").status, 403);
     assert!(rejects(&client, &[("Authorization", "Token w:w")], "db").is_empty());
@@ -156,7 +161,7 @@ fn rejected_lines_are_dropped_with_their_database_on_every_node() {
         wait_until("the line is stored", || is_on_disk(node, line));
     }
 
-    // The second node only sees the result: a database of the same name.
+    // The second node is down during both statements, so it sees only a new database with the same name.
     second.stop();
     let response = client.query("", "DROP DATABASE db; CREATE DATABASE db");
     assert!(!response.contains("error"), "{response}");
@@ -209,14 +214,17 @@ fn udp_and_tcp_rejects_list_senders_and_survive_restart() {
         ("127.0.0.2", format!("m v=3 5\nm v= {now}\n")),
         ("127.0.0.1", "m s=\"open".to_owned()),
     ] {
-        let socket = UdpSocket::bind((sender, 0)).expect("an address of this machine");
-        socket.send_to(lines.as_bytes(), ("127.0.0.1", udp)).expect("sent");
+        let socket = UdpSocket::bind((sender, 0)).expect("failed to bind a socket");
+        socket.send_to(lines.as_bytes(), ("127.0.0.1", udp)).expect("failed to write to the socket");
     }
-    let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", tcp)).expect("connected"));
-    stream.get_mut().write_all(format!("m v=4 {now}\nm v=t {now}\nn\n\n").as_bytes()).expect("sent");
+    let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", tcp)).expect("failed to connect"));
+    stream
+        .get_mut()
+        .write_all(format!("m v=4 {now}\nm v=t {now}\nn\n\n").as_bytes())
+        .expect("failed to write to the socket");
     let mut response = String::new();
     while !response.contains("ok 3\n") {
-        assert_ne!(stream.read_line(&mut response).expect("a response"), 0, "{response}");
+        assert_ne!(stream.read_line(&mut response).expect("failed to read the response"), 0, "{response}");
     }
 
     let mut expected = [
@@ -242,17 +250,17 @@ fn tcp_rejects_name_the_authenticated_user() {
     let (client, root) = (node.client(), [("Authorization", "Token root:x")]);
     query(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     query(&client, &root, "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT WRITE ON db TO eva");
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.write_all(b"# auth eva:y\nm v\n").expect("sent");
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+    stream.write_all(b"# auth eva:y\nm v\n").expect("failed to write to the socket");
     let expected = [reject("invalid field format", "m v", "ns", "eva@127.0.0.1")];
     wait_until("the rejected line is listed", || rejects(&client, &root, "db") == expected);
 }
 
 #[test]
 fn graphite_opentsdb_and_collectd_rejects_are_listed() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let types = dir.path().join("types.db");
-    std::fs::write(&types, "load v:GAUGE:0:U\n").expect("written");
+    std::fs::write(&types, "load v:GAUGE:0:U\n").expect("failed to write the file");
     let (graphite, opentsdb, collectd) = (free_port(), free_port(), free_port());
     let node = Node::start(
         &(listener("graphite", graphite, "database = \"g\"")
@@ -267,8 +275,8 @@ fn graphite_opentsdb_and_collectd_rejects_are_listed() {
     assert_eq!(client.write("db=g&precision=s", &format!("text value=\"x\" {now}")).status, 204);
 
     let send = |port: u16, lines: &str| {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-        stream.write_all(lines.as_bytes()).expect("sent");
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+        stream.write_all(lines.as_bytes()).expect("failed to write to the socket");
     };
     send(graphite, &format!("good 1 {now}\nbad\nold 2 5\ntext 3 {now}\n"));
     let wait_for_rejects = |database, mut expected: Vec<[String; 4]>| {
@@ -313,8 +321,12 @@ fn graphite_opentsdb_and_collectd_rejects_are_listed() {
     );
 
     // A collectd packet with a load of 1.5 for host h, dated 2017.
-    let load = b"\0\0\0\x06h\0\0\x01\0\x0c\0\0\0\0\x59\x68\x2f\0\0\x02\0\x09load\0\0\x04\0\x09load\0\0\x06\0\x0f\0\x01\x01\0\0\0\0\0\0\xf8\x3f";
-    UdpSocket::bind("127.0.0.1:0").expect("a port").send_to(load, ("127.0.0.1", collectd)).expect("sent");
+    let load = b"\0\0\0\x06h\0\0\x01\0\x0c\0\0\0\0\x59\x68\x2f\0\0\x02\0\x09load\0\0\x04\0\x09load\0\
+                 \0\x06\0\x0f\0\x01\x01\0\0\0\0\0\0\xf8\x3f";
+    UdpSocket::bind("127.0.0.1:0")
+        .expect("failed to bind a socket")
+        .send_to(load, ("127.0.0.1", collectd))
+        .expect("failed to write to the socket");
     wait_for_rejects(
         "c",
         vec![reject(

@@ -21,7 +21,7 @@ fn open(archive: &Path, into: &Path, configuration: &str) -> Node {
 /// Unpacks an archive and returns a function that points a server command at it.
 fn unpack(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync + 'static {
     let unpacked =
-        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().expect("run tar");
+        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().expect("failed to run tar");
     assert!(unpacked.success(), "{}", archive.display());
     let data = into.to_owned();
     move |command| {
@@ -42,7 +42,7 @@ fn check_some(node: &Node, expected_results: &str, when: &str, should_run: impl 
         if !should_run(query) {
             continue;
         }
-        let (database, statement) = query.split_once('|').expect("a database and a statement");
+        let (database, statement) = query.split_once('|').expect("expected `database|statement`");
         let found = node.client().query(database, statement);
         // Just after a node dies, the others may warn that its latest writes could be missing.
         assert_eq!(found.replace(MISSING_ROWS_WARNING, ""), expected, "{when}: {statement}");
@@ -53,13 +53,13 @@ fn check_some(node: &Node, expected_results: &str, when: &str, should_run: impl 
 #[test]
 fn released_data_directories_return_the_same_results() {
     let mut archives = 0;
-    for entry in std::fs::read_dir(released()).expect("list the archives").flatten() {
+    for entry in std::fs::read_dir(released()).expect("failed to list the directory").flatten() {
         let path = entry.path();
         let Some(name) = path.to_str().and_then(|path| path.strip_suffix(".tar.gz")) else { continue };
         let expected_results =
-            std::fs::read_to_string(format!("{name}.answers")).expect("read the expected results");
+            std::fs::read_to_string(format!("{name}.answers")).expect("failed to read the expected results");
         for cores in [2, 1, 3] {
-            let dir = tempfile::tempdir().expect("a directory");
+            let dir = tempfile::tempdir().expect("failed to create a temporary directory");
             // Disable continuous queries, which would resume and add points that the expected results do not
             // have.
             let configuration = format!("[engine]\ncores = {cores}\n[continuous_queries]\nenabled = false\n");
@@ -76,16 +76,16 @@ fn released_data_directories_return_the_same_results() {
         }
         archives += 1;
     }
-    assert!(archives >= 2, "{archives}");
+    assert!(archives >= 2, "found only {archives} archives");
 }
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
 #[test]
 fn released_server_grows_into_a_cluster_and_fails_over() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let prepare = unpack(&released().join("a2fd99d-killed.tar.gz"), dir.path());
     let expected_results = std::fs::read_to_string(released().join("a2fd99d-killed.answers"))
-        .expect("read the expected results");
+        .expect("failed to read the expected results");
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false\n";
     let mut first = Node::start_member_at("127.0.0.1", free_port(), "", configuration, prepare);
     let join = || {
@@ -110,14 +110,17 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
         assert!(!others[0].client().query("", &more).contains("error"), "{more}");
     }
     let has_three = |shard: &Value| {
-        let owners = shard[7].as_str().expect("its owners");
+        let owners = shard[7].as_str().expect("shard owners are not a string");
         owners.split(',').count() == 3 && !owners.contains("copying")
     };
     let all_have_three = || {
         let response = first.client().query("", "SHOW SHARDS");
-        let response: Value = serde_json::from_str(&response).expect("JSON");
-        let databases = response["results"][0]["series"].as_array().expect("databases");
-        databases.iter().flat_map(|one| one["values"].as_array().expect("shards")).all(has_three)
+        let response: Value = serde_json::from_str(&response).expect("response is not JSON");
+        let databases = response["results"][0]["series"].as_array().expect("expected a JSON array");
+        databases
+            .iter()
+            .flat_map(|one| one["values"].as_array().expect("expected a JSON array"))
+            .all(has_three)
     };
     // New replicas are assigned every few seconds, and start copying only after writes that predate the
     // assignment have finished.
@@ -132,7 +135,7 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
 
 #[test]
 fn users_of_released_servers_log_in() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let node = open(&released().join("a2fd99d-stopped.tar.gz"), dir.path(), "auth-enabled = true\n");
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=one&u={user}&p={password}&q={statement}");

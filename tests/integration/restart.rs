@@ -60,13 +60,13 @@ fn unknown_shard_group_survives_until_metadata_catches_up() {
     let late = node.client().query("db", "SELECT sum(v) FROM late");
     node.kill();
     let newer = node.data().join("newer");
-    std::fs::rename(&meta, &newer).expect("the current metadata is moved aside");
-    std::fs::rename(&older, &meta).expect("the old metadata is installed");
+    std::fs::rename(&meta, &newer).expect("failed to move the current metadata");
+    std::fs::rename(&older, &meta).expect("failed to install the old metadata");
     node.restart();
     assert_eq!(node.client().query("db", QUERY), before);
     node.stop();
-    std::fs::remove_dir_all(&meta).expect("removed");
-    std::fs::rename(&newer, &meta).expect("the current metadata is restored");
+    std::fs::remove_dir_all(&meta).expect("failed to remove the file");
+    std::fs::rename(&newer, &meta).expect("failed to restore the current metadata");
     node.configuration = "[engine]\ncores = 3\n".to_owned();
     node.restart();
     assert_eq!(node.client().query("db", "SELECT sum(v) FROM late"), late);
@@ -74,12 +74,12 @@ fn unknown_shard_group_survives_until_metadata_catches_up() {
 }
 
 fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir(to).expect("a directory");
-    for entry in std::fs::read_dir(from).expect("a directory").flatten() {
+    std::fs::create_dir(to).expect("failed to create the directory");
+    for entry in std::fs::read_dir(from).expect("failed to list the directory").flatten() {
         let target = to.join(entry.file_name());
         match entry.path().is_dir() {
             true => copy_dir(&entry.path(), &target),
-            false => drop(std::fs::copy(entry.path(), target).expect("copied")),
+            false => drop(std::fs::copy(entry.path(), target).expect("failed to copy the file")),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::shell::shell;
 use crate::support::{Node, wait_until};
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).expect("the path exists").permissions().mode() & 0o777
+    fs::metadata(path).expect("failed to stat the path").permissions().mode() & 0o777
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn the_meta_directory_is_private_after_every_startup() {
         assert!(tree(&meta).keys().all(|file| mode(file) == 0o600));
         node.stop();
         for path in tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
-            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("permissions are set");
+            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("failed to set permissions");
         }
         node.restart();
     }
@@ -54,13 +54,18 @@ fn backups_and_exports_are_private() {
 #[test]
 fn commands_do_not_print_secrets() {
     const SECRET: &str = "314159265358979323";
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let run = |configuration: &str, arguments: &[&str]| {
         let minimal = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n";
-        fs::write(directory.path().join("conf"), format!("{minimal}{configuration}\n")).expect("written");
+        fs::write(directory.path().join("conf"), format!("{minimal}{configuration}\n"))
+            .expect("failed to write the file");
         let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
-        let output = command.args(arguments).current_dir(directory.path()).output().expect("tidemarkd runs");
-        String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+        let output = command
+            .args(arguments)
+            .current_dir(directory.path())
+            .output()
+            .expect("failed to run the command");
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("invalid UTF-8")
     };
     let valid = format!("[nodes]\nshared-secret = \"{SECRET}{SECRET}\"");
     for (configuration, expected) in [
@@ -100,8 +105,9 @@ fn the_access_log_hides_the_secrets_of_a_referer() {
         ("http://h:1/a?q=SHOW+USERS&rp=x#top", "http://h:1/a?q=SHOW+USERS&rp=x#top"),
     ];
     for (at, (referer, expected)) in cases.into_iter().enumerate() {
-        let mut stream = TcpStream::connect(node.client().address).expect("connected");
-        write!(stream, "GET /ping?case={at} HTTP/1.0\r\nReferer: {referer}\r\n\r\n").expect("sent");
+        let mut stream = TcpStream::connect(node.client().address).expect("failed to connect");
+        write!(stream, "GET /ping?case={at} HTTP/1.0\r\nReferer: {referer}\r\n\r\n")
+            .expect("failed to write to the socket");
         let line =
             || node.log().lines().find(|line| line.contains(&format!("?case={at} "))).map(str::to_owned);
         wait_until("the request is logged", || line().is_some());

@@ -57,8 +57,8 @@ fn node_with_points() -> Node {
 #[test]
 fn output_matches_influx_byte_for_byte() {
     let node = node_with_points();
-    let parse_error = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, \
-                   GRANT, REVOKE, ALTER, SET, KILL at line 1, char 1";
+    let parse_error = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, \
+                       EXPLAIN, GRANT, REVOKE, ALTER, SET, KILL at line 1, char 1";
     for (arguments, out, err) in [
         (
             &["-database", "d", "-execute", "select * from cpu"][..],

@@ -41,8 +41,8 @@ fn as_unprivileged_user(command: &mut Command) {
 /// Startup must not hang because the first cores use up the locked-memory limit.
 #[test]
 fn unprivileged_user_can_run_sixteen_cores() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("permissions can be set");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("failed to set permissions");
     let configuration = "[engine]\ncores = 16\nmemory = \"1g\"\n";
     let dirs = dir.path().to_owned();
     let mut node = Node::start_copied(configuration, move |command| {
@@ -59,13 +59,13 @@ fn unprivileged_user_can_run_sixteen_cores() {
 /// Uses the protocol of systemd's `Type=notify`.
 #[test]
 fn systemd_is_notified_of_ready_and_stopping() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = dir.path().join("notify");
-    let supervisor = UnixDatagram::bind(&path).expect("a socket");
-    supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
+    let supervisor = UnixDatagram::bind(&path).expect("failed to bind a socket");
+    supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("failed to set the timeout");
     let receive = || {
         let mut bytes = [0; 64];
-        let length = supervisor.recv(&mut bytes).expect("a notification");
+        let length = supervisor.recv(&mut bytes).expect("no notification received");
         String::from_utf8_lossy(&bytes[..length]).into_owned()
     };
     let mut node = Node::start_prepared("", move |command| {
@@ -113,9 +113,9 @@ fn sigterm_aborts_startup_at_any_stage() {
 
 #[test]
 fn sighup_reopens_access_log_and_reloads_certificate() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (certificate, log) = (dir.path().join("certificate.pem"), dir.path().join("access.log"));
-    fs::write(&certificate, LOCALHOST).expect("a file");
+    fs::write(&certificate, LOCALHOST).expect("failed to write the file");
     let port = free_port();
     let mut node = Node::start(&format!(
         "log-enabled = true\naccess-log-path = {log:?}\n[[tcp]]\nenabled = true\n\
@@ -125,18 +125,18 @@ fn sighup_reopens_access_log_and_reloads_certificate() {
     assert!(serves_certificate(port, LOCALHOST) && !serves_certificate(port, RENEWED));
 
     let renamed = dir.path().join("access.log.1");
-    fs::rename(&log, &renamed).expect("a file");
-    fs::write(&certificate, RENEWED).expect("a file");
+    fs::rename(&log, &renamed).expect("failed to rename the file");
+    fs::write(&certificate, RENEWED).expect("failed to write the file");
     node.signal(libc::SIGHUP);
     wait_until("the new certificate is served", || serves_certificate(port, RENEWED));
     node.client().request("GET", "/ping?after", &[], b"");
     wait_until("requests are in the new file", || {
         fs::read_to_string(&log).is_ok_and(|text| text.contains("/ping?after"))
     });
-    assert!(!fs::read_to_string(&renamed).expect("it is there").contains("/ping?after"));
+    assert!(!fs::read_to_string(&renamed).expect("failed to read the file").contains("/ping?after"));
 
     // An invalid certificate file leaves the current certificate in use.
-    fs::write(&certificate, "nothing").expect("a file");
+    fs::write(&certificate, "nothing").expect("failed to write the file");
     node.signal(libc::SIGHUP);
     wait_until("the failed reload is logged", || node.log().contains("failed to reload certificates"));
     assert!(serves_certificate(port, RENEWED));
@@ -149,10 +149,12 @@ fn serves_certificate(port: u16, certificate: &str) -> bool {
     trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = builder.expect("known versions").with_root_certificates(trusted).with_no_client_auth();
-    let name = "127.0.0.1".try_into().expect("an address");
-    let mut client = rustls::ClientConnection::new(Arc::new(config), name).expect("a client");
-    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+    let config =
+        builder.expect("unsupported TLS versions").with_root_certificates(trusted).with_no_client_auth();
+    let name = "127.0.0.1".try_into().expect("invalid server name");
+    let mut client =
+        rustls::ClientConnection::new(Arc::new(config), name).expect("failed to create a TLS client");
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
     while client.is_handshaking() {
         if client.complete_io(&mut stream).is_err() {
             return false;
@@ -163,7 +165,7 @@ fn serves_certificate(port: u16, certificate: &str) -> bool {
 
 #[test]
 fn access_log_falls_back_to_stderr() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", dir.path()));
     node.client().request("GET", "/ping?there", &[], b"");
     wait_until("the request is logged", || node.log().contains("/ping?there"));
@@ -190,14 +192,14 @@ fn all_configuration_errors_are_reported_together() {
 /// The system's time zone database is newer than the built-in one, as after a rule change.
 #[test]
 fn newer_system_time_zones_take_precedence() {
-    let zones = tempfile::tempdir().expect("a temporary directory");
-    fs::create_dir(zones.path().join("America")).expect("a directory");
-    fs::write(zones.path().join("tzdata.zi"), "# version 2999a\n").expect("a file");
+    let zones = tempfile::tempdir().expect("failed to create a temporary directory");
+    fs::create_dir(zones.path().join("America")).expect("failed to create the directory");
+    fs::write(zones.path().join("tzdata.zi"), "# version 2999a\n").expect("failed to write the file");
     // A TZif file with no transitions, one local time type, and a footer rule for all years.
     let header = [b"TZif2".as_slice(), &[0; 15], &[0; 16], &[0, 0, 0, 1, 0, 0, 0, 4]].concat();
     let part = [header.as_slice(), &(-25_200i32).to_be_bytes(), &[0, 0], b"-07\0"].concat();
     let file = [part.as_slice(), &part, b"\n<-07>7\n"].concat();
-    fs::write(zones.path().join("America/Vancouver"), file).expect("a file");
+    fs::write(zones.path().join("America/Vancouver"), file).expect("failed to write the file");
     let dir = zones.path().to_owned();
     let node = Node::start_prepared("", move |command| {
         command.env("ZONEINFO", &dir);

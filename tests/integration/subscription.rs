@@ -74,24 +74,27 @@ fn any_mode_fails_over_and_survives_restart() {
 fn udp_subscribers_receive_complete_lines() {
     let node = Node::start("");
     let client = node.client();
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    socket.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-    let port = socket.local_addr().expect("an address").port();
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a socket");
+    socket.set_read_timeout(Some(Duration::from_secs(20))).expect("failed to set the timeout");
+    let port = socket.local_addr().expect("failed to get the local address").port();
     client.query(
         "",
-        &format!("CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL 'udp://127.0.0.1:{port}'"),
+        &format!(
+            "CREATE DATABASE db; \
+             CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL 'udp://127.0.0.1:{port}'"
+        ),
     );
     client.write("db=db", "m,t=a v=1 1\nm,t=b v=2 2\n");
     let mut buffer = [0; 2048];
-    let count = socket.recv(&mut buffer).expect("a datagram");
+    let count = socket.recv(&mut buffer).expect("no datagram received");
     assert_eq!(std::str::from_utf8(&buffer[..count]), Ok("m,t=a v=1 1\nm,t=b v=2 2\n"));
 }
 
 #[test]
 fn https_subscribers_need_a_trusted_certificate() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trusted = dir.path().join("trusted.pem");
-    std::fs::write(&trusted, LOCALHOST).expect("a file");
+    std::fs::write(&trusted, LOCALHOST).expect("failed to write the file");
     let create = |port: u16| {
         format!(
             "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL \
@@ -112,7 +115,7 @@ fn https_subscribers_need_a_trusted_certificate() {
     assert_eq!(node.client().write("db=db", "m,t=a v=1 1\n").status, 204);
     let failures = || {
         let response = node.client().query("", "SHOW STATS FOR 'subscriber'");
-        let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+        let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
         let series = json["results"][0]["series"].as_array().cloned().unwrap_or_default();
         let last = series.into_iter().rfind(|series| series["tags"]["destination"].is_string());
         last.map_or(0, |series| {

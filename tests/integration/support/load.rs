@@ -75,11 +75,10 @@ impl Load {
     fn write_until(&self, nodes: &[Client], writer: u64, mut random: Random, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let with_deletes = self.with_deletes;
-            let change =
-                self.oracle.lock().expect("no writer panics").begin(writer, with_deletes, &mut random);
+            let change = self.oracle.lock().expect("lock poisoned").begin(writer, with_deletes, &mut random);
             match self.send(&nodes[random.below(nodes.len() as u64) as usize], change) {
                 Some(true) => {
-                    self.oracle.lock().expect("no writer panics").acknowledge(change);
+                    self.oracle.lock().expect("lock poisoned").acknowledge(change);
                     self.acknowledgments.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(false) => {}
@@ -115,24 +114,24 @@ impl Load {
 
     /// Reads all points and verifies them against the oracle. `context` prefixes the failure message.
     pub fn check(&self, client: &Client, context: &str) {
-        let result = self.oracle.lock().expect("no writer panics").verify(read_all(client));
+        let result = self.oracle.lock().expect("lock poisoned").verify(read_all(client));
         result.unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
     /// Records that a backup or copy of the server is starting.
     pub fn begin_copy(&self) {
-        self.oracle.lock().expect("no writer panics").begin_backup();
+        self.oracle.lock().expect("lock poisoned").begin_backup();
     }
 
     /// Like [`check`](Self::check), but verifies a server restored from the most recent copy.
     pub fn check_copy(&self, client: &Client, context: &str) {
-        let copy = self.oracle.lock().expect("no writer panics").for_backup();
+        let copy = self.oracle.lock().expect("lock poisoned").for_backup();
         copy.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
-    /// Returns the number of batches whose content is known for certain.
+    /// Returns the number of batches whose last change was acknowledged.
     pub fn acknowledged(&self) -> usize {
-        self.oracle.lock().expect("no writer panics").certain_batches()
+        self.oracle.lock().expect("lock poisoned").certain_batches()
     }
 }
 
@@ -159,15 +158,16 @@ fn query_until_stopped(nodes: &[Client], stop: &AtomicBool) {
 /// Returns all points of the workload.
 pub fn read_all(client: &Client) -> StoredPoints {
     let text = client.query("db", "SELECT v, f, s FROM m GROUP BY sid");
-    let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&text).expect("response is not JSON");
     assert!(json["results"][0]["error"].is_null(), "{text}");
     let mut stored = StoredPoints::new();
     for entry in json["results"][0]["series"].as_array().unwrap_or(&Vec::new()) {
-        let series: u64 = entry["tags"]["sid"].as_str().expect("a tag").parse().expect("a number");
-        for row in entry["values"].as_array().expect("rows") {
+        let series: u64 =
+            entry["tags"]["sid"].as_str().expect("missing sid tag").parse().expect("invalid number");
+        for row in entry["values"].as_array().expect("expected a JSON array") {
             let fields = (row[1].as_i64(), row[2].as_f64(), row[3].as_str());
             let (Some(v), Some(f), Some(s)) = fields else { panic!("a row without a field: {row}") };
-            stored.insert((series, row[0].as_u64().expect("a time")), (v, f, s.to_owned()));
+            stored.insert((series, row[0].as_u64().expect("invalid timestamp")), (v, f, s.to_owned()));
         }
     }
     stored

@@ -18,7 +18,7 @@ pub struct Network {
 
 fn run(program: &str, arguments: &str) {
     let output =
-        Command::new(program).args(arguments.split_whitespace()).output().expect("the tool is installed");
+        Command::new(program).args(arguments.split_whitespace()).output().expect("failed to run the tool");
     assert!(output.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -47,7 +47,8 @@ impl Network {
 
     /// Returns a function that makes a command run in the node's namespace.
     pub fn enter_namespace(&self, node: usize) -> impl Fn(&mut Command) + Send + Sync + 'static {
-        let namespace = File::open(format!("/run/netns/{}-{node}", self.name)).expect("the namespace exists");
+        let namespace =
+            File::open(format!("/run/netns/{}-{node}", self.name)).expect("failed to open the namespace");
         move |command| {
             let descriptor = namespace.as_raw_fd();
             let enter = move || {
@@ -74,10 +75,13 @@ impl Network {
         );
         let enter = format!("netns exec {}-{node} nft -f -", self.name);
         let mut nft = Command::new("ip");
-        let mut nft =
-            nft.args(enter.split(' ')).stdin(Stdio::piped()).spawn().expect("ip and nft are installed");
-        nft.stdin.take().expect("piped").write_all(table.as_bytes()).expect("nft reads");
-        assert!(nft.wait().expect("nft exits").success(), "{table}");
+        let mut nft = nft.args(enter.split(' ')).stdin(Stdio::piped()).spawn().expect("failed to run ip");
+        nft.stdin
+            .take()
+            .expect("stdin is not piped")
+            .write_all(table.as_bytes())
+            .expect("failed to write to nft");
+        assert!(nft.wait().expect("failed to wait for the process").success(), "{table}");
     }
 
     /// Removes all faults.

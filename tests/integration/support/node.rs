@@ -31,14 +31,18 @@ pub struct Node {
 impl Node {
     /// Starts a node. `configuration` holds extra `[http]` keys, optionally followed by other sections.
     pub fn start(configuration: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let data = dir.path().to_owned();
         Self::start_with(dir, data, configuration)
     }
 
     /// Like [`start`](Self::start), but stores the data in `data`.
     pub fn start_in(data: &Path, configuration: &str) -> Self {
-        Self::start_with(tempfile::tempdir().expect("a temporary directory"), data.to_owned(), configuration)
+        Self::start_with(
+            tempfile::tempdir().expect("failed to create a temporary directory"),
+            data.to_owned(),
+            configuration,
+        )
     }
 
     /// Starts a node that joins the cluster at `member`, or bootstraps one if `member` is empty. It uses one
@@ -78,7 +82,7 @@ impl Node {
     pub fn start_copied(configuration: &str, prepare: impl Fn(&mut Command) + Send + Sync + 'static) -> Self {
         let mut node = Self::stopped(configuration);
         let copy = node.dir.path().join("tidemarkd");
-        std::fs::copy(&node.binary, &copy).expect("a copy of the server");
+        std::fs::copy(&node.binary, &copy).expect("failed to copy the file");
         (node.binary, node.prepare) = (copy, Box::new(prepare));
         node.restart();
         node
@@ -91,14 +95,15 @@ impl Node {
     }
 
     fn stopped(configuration: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let data = dir.path().to_owned();
         Self::new(dir, data, configuration)
     }
 
     fn new(dir: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
         // The node may run as another user.
-        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("permissions can be set");
+        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755))
+            .expect("failed to set permissions");
         let bind_address = "127.0.0.1:0".to_owned();
         let (configuration, prepare) = (configuration.to_owned(), Box::new(|_: &mut Command| {}));
         // `TIDEMARK_BINARY` selects another binary, such as a release build for measurements.
@@ -135,9 +140,9 @@ impl Node {
         let node = &mut self;
         node.spawn();
         let started = Instant::now();
-        let child = node.child.as_mut().expect("just started");
+        let child = node.child.as_mut().expect("the node is not running");
         let status = loop {
-            match child.try_wait().expect("a child") {
+            match child.try_wait().expect("failed to poll the process") {
                 Some(status) => break status,
                 None => std::thread::sleep(Duration::from_millis(10)),
             }
@@ -195,9 +200,12 @@ impl Node {
             if self.configuration.contains("log-enabled") { "" } else { "log-enabled = false\n" };
         let config = self.dir.path().join("config");
         std::fs::write(&config, format!("[http]\n{log_requests}{}\n", self.configuration))
-            .expect("the configuration can be written");
-        let log =
-            File::options().create(true).append(true).open(self.dir.path().join("log")).expect("a log file");
+            .expect("failed to write the file");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .expect("failed to open the log");
         let mut command = Command::new(&self.binary);
         command
             .args(["run", "-config"])
@@ -208,20 +216,20 @@ impl Node {
             .env("TIDEMARK_BIND_ADDRESS", &self.bind_address)
             .env("TIDEMARK_HTTP_BIND_ADDRESS", self.client().address)
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle"))
+            .stdout(log.try_clone().expect("failed to clone the log handle"))
             .stderr(log);
         (self.prepare)(&mut command);
-        self.child = Some(command.spawn().expect("the server starts"));
+        self.child = Some(command.spawn().expect("failed to spawn the process"));
     }
 
     /// Waits for the process to exit, ignoring its status.
     pub fn wait(&mut self) {
-        let _ = self.child.take().expect("the node runs").wait();
+        let _ = self.child.take().expect("the node is not running").wait();
     }
 
     /// Sends the process a signal.
     pub fn signal(&self, signal: i32) {
-        let id = self.child.as_ref().expect("the node runs").id();
+        let id = self.child.as_ref().expect("the node is not running").id();
         // SAFETY: the child has not been reaped, so its PID is still valid.
         unsafe { libc::kill(id as i32, signal) };
     }
@@ -256,8 +264,8 @@ impl Node {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("the node runs");
-        child.kill().expect("the node can be killed");
+        let mut child = self.child.take().expect("the node is not running");
+        child.kill().expect("failed to kill the process");
         let _ = child.wait();
     }
 
@@ -265,8 +273,8 @@ impl Node {
     pub fn stop(&mut self) -> Duration {
         let started = Instant::now();
         self.signal(libc::SIGTERM);
-        let mut child = self.child.take().expect("the node runs");
-        let status = child.wait().expect("the node exits");
+        let mut child = self.child.take().expect("the node is not running");
+        let status = child.wait().expect("failed to wait for the process");
         assert!(status.success(), "expected a clean exit after SIGTERM, got {status}:\n{}", self.log());
         started.elapsed()
     }

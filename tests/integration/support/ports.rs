@@ -43,7 +43,7 @@ impl Ports {
         let mut block_starts = (0..BLOCKS).map(|at| FIRST_PORT + (begin as u16 + at) % BLOCKS * BLOCK_PORTS);
         let reserved = block_starts
             .find_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)));
-        let (first, listener) = reserved.expect("a block of ports");
+        let (first, listener) = reserved.expect("no free block of ports");
         self.reservations.push(listener);
         (self.next, self.end) = (first + 1, first + BLOCK_PORTS);
     }

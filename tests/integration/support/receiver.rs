@@ -15,11 +15,16 @@ pub const LOCALHOST: &str = include_str!("localhost.pem");
 
 fn tls() -> Arc<rustls::ServerConfig> {
     let chain = CertificateDer::pem_slice_iter(LOCALHOST.as_bytes()).flatten().collect();
-    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("a key");
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("invalid private key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider);
-    let builder = builder.with_safe_default_protocol_versions().expect("known versions");
-    Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).expect("a key of the certificate"))
+    let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
+    Arc::new(
+        builder
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .expect("key does not match the certificate"),
+    )
 }
 
 /// A received HTTP request.
@@ -41,7 +46,7 @@ impl Receiver {
         Self::start_with(move |stream, received| serve(stream, status, received))
     }
 
-    /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST`] certificate.
+    /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST_PEM`] certificate.
     pub fn start_tls(status: u16) -> Self {
         let config = tls();
         Self::start_with(move |stream, received| {
@@ -52,8 +57,8 @@ impl Receiver {
     }
 
     fn start_with(serve: impl Fn(TcpStream, &Mutex<Vec<ReceivedRequest>>) + Send + Sync + 'static) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = listener.local_addr().expect("a local address").port();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
+        let port = listener.local_addr().expect("failed to get the local address").port();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let received = Arc::clone(&requests);
         let serve = Arc::new(serve);
@@ -68,7 +73,7 @@ impl Receiver {
 
     /// Returns all requests received so far.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
-        self.requests.lock().expect("no server panics").clone()
+        self.requests.lock().expect("lock poisoned").clone()
     }
 
     /// Waits until the request bodies total at least `lines` lines, and returns all requests.
@@ -102,7 +107,7 @@ fn serve(mut stream: impl Read + Write, status: u16, received: &Mutex<Vec<Receiv
             continue;
         }
         let body = String::from_utf8_lossy(&bytes[end + 4..request_len]).into_owned();
-        received.lock().expect("no server panics").push(ReceivedRequest { head, body });
+        received.lock().expect("lock poisoned").push(ReceivedRequest { head, body });
         bytes.drain(..request_len);
         if stream.write_all(format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").as_bytes()).is_err() {
             return;

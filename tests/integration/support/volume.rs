@@ -43,12 +43,12 @@ impl Volume {
 
     /// Creates and mounts an empty file system of the given size.
     pub fn with_bytes(loss: LossMode, bytes: u64) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         for name in ["mount", "fuse"] {
-            std::fs::create_dir(dir.path().join(name)).expect("a directory");
+            std::fs::create_dir(dir.path().join(name)).expect("failed to create the directory");
         }
-        let image = File::create(dir.path().join("image")).expect("an image");
-        image.set_len(bytes).expect("a sparse image");
+        let image = File::create(dir.path().join("image")).expect("failed to create the image");
+        image.set_len(bytes).expect("failed to resize the image");
         let mut volume = Self { dir, loss, device: String::new(), servers: Vec::new() };
         volume.connect();
         run("mkfs.ext4", &["-q", "-F", &volume.device]);
@@ -65,14 +65,14 @@ impl Volume {
     pub fn cut_power(&mut self) {
         match self.loss {
             LossMode::Shutdown => {
-                let root = File::open(self.path()).expect("the root of the file system");
+                let root = File::open(self.path()).expect("failed to open the mount point");
                 // SAFETY: the ioctl only reads one `u32` through the pointer.
                 let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) };
                 assert_eq!(result, 0, "failed to shut down the file system");
             }
             LossMode::Cache => {
                 let nbdkit = &mut self.servers[0];
-                nbdkit.kill().expect("nbdkit runs");
+                nbdkit.kill().expect("failed to kill nbdkit");
                 let _ = nbdkit.wait();
             }
         }
