@@ -1,4 +1,4 @@
-//! The caller and callee sides of a [`Message::Call`](super::Message::Call) between two cores.
+//! The caller and callee sides of a [`Message::Call`] between two cores.
 //!
 //! A read-only request is cancelled when its caller goes away. A mutating request always runs to completion,
 //! because dropping its future could leave the change half applied.
@@ -12,7 +12,8 @@ use tidemark_net::pool::Reservation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::cancellation::{CancelledWork, cancel_channel, until_cancelled};
-use super::{CoreReply, CoreRequest, Message};
+use super::message::Message;
+use super::{CoreReply, CoreRequest};
 
 /// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
 /// arrives or the request is cancelled.

@@ -2,8 +2,8 @@
 
 use tidemark_runtime::Gauges;
 
-use super::Message;
 use super::clock::SharedClock;
+use super::message::Message;
 
 /// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]

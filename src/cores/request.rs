@@ -13,8 +13,8 @@ use tidemark_query::Reject;
 use tidemark_runtime::Priority;
 
 use super::counters::CoreStats;
+use super::file_request::FileRequest;
 use super::in_flight::{ClusterProgress, PendingReplication};
-use super::serve::files::FileRequest;
 
 /// Mailbox credit that a request needs in addition to its body, including space for the reply.
 const REQUEST_OVERHEAD_BYTES: u64 = 256;

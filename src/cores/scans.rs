@@ -1,14 +1,32 @@
 //! The consumer side of a scan: a stream of chunks.
 
+use std::pin::Pin;
+
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Runtime;
 
 use super::cancellation::{CancelledWork, cancel_channel};
-use super::{PulledScan, SCAN_BATCH_BYTES, ScanBatch};
 
 /// Batches that a scan may produce ahead of its consumer.
 const BATCHES_AHEAD: usize = 2;
+
+/// Target size of a batch of scan chunks. Waking another core costs about as much as copying this many bytes.
+const SCAN_BATCH_BYTES: u64 = 64 << 10;
+
+/// Scan chunks that are sent in one message.
+pub struct ScanBatch {
+    pub chunks: Vec<ScanChunk>,
+    pub is_last: bool,
+    /// The scan's peak memory use so far.
+    pub peak_bytes: u64,
+}
+
+/// A scan that produces or fetches its chunks on demand.
+pub trait PulledScan {
+    fn peak_bytes(&self) -> u64;
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>>;
+}
 
 /// The chunks of a scan on any core. Dropping the stream cancels the scan.
 pub struct ScanStream(Source);

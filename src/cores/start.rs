@@ -25,7 +25,10 @@ use tidemark_net::socket::uring::Accepted;
 use tidemark_runtime::{Gauges, Priority, Runtime};
 
 use super::placement::type_authority_core;
-use super::serve::{NodeServices, Server, background, drain, follow_metadata, propagate_read_only};
+use super::serve::{
+    NodeServices, Server, background, drain, follow_metadata, log_field_corruption, log_removal_notice,
+    propagate_read_only,
+};
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
 
 /// Everything needed to start a core. Sent to the core's thread.
@@ -201,7 +204,7 @@ pub async fn open<D: Disk>(
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
     let (store, foreign) = Store::open(disk, options).await?;
     cores.observe_timestamp(store.replayed_clock());
-    cores.0.replayed_clock.set(store.replayed_clock());
+    cores.set_replayed_clock(store.replayed_clock());
     log_replays(&store);
     log_field_corruption(&store);
 
@@ -214,7 +217,7 @@ pub async fn open<D: Disk>(
     let meta = bootstrap.map(|(meta, _)| meta);
     let server = Rc::new(Server::new(store.clone(), cores.clone(), meta.clone(), services));
     server.update_joining_shards(&data);
-    assert!(cores.0.handler.set(Rc::new(Rc::clone(&server))).is_ok(), "BUG: a core opened twice");
+    cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta) = meta {
         runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta.updates()));
     }
@@ -374,26 +377,5 @@ fn log_replays<D: Disk>(store: &Store<D>) {
         if damages_unlisted > 0 {
             tracing::error!(wal_id, damages_unlisted, "WAL has more corrupt regions than were logged");
         }
-    }
-}
-
-pub fn log_removal_notice(notice: RemovalNotice) {
-    match notice {
-        RemovalNotice::Failed(error) => tracing::warn!(%error, "failed to remove unused files; will retry"),
-        RemovalNotice::ForeignFiles { directory } => {
-            tracing::warn!(directory, "kept the directory of a dropped shard, because it holds other files");
-        }
-        RemovalNotice::Orphan { path } => tracing::warn!(
-            path,
-            "set a file aside because its shard has no manifest; unless the server stopped during the \
-             shard's first snapshot, restore the shard from a backup"
-        ),
-    }
-}
-
-/// Logs corruption in the field type journal. The affected fields may be registered again with other types.
-pub fn log_field_corruption<D: Disk>(store: &Store<D>) {
-    for Corruption { file, offset, reason: what, .. } in store.take_field_corruptions() {
-        tracing::error!(file, offset, what, "field type journal is corrupt; some field types were lost");
     }
 }

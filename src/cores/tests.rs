@@ -1,13 +1,21 @@
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::pending;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_lite::future::block_on;
-use tidemark_engine::model::{ShardGroupId, ShardRef};
+use futures_lite::future::{block_on, poll_once};
+use tidemark_engine::index::fields::FieldTypes;
+use tidemark_engine::model::{ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::store::{EntryKind, ForeignEntry};
-use tidemark_meta::Command;
+use tidemark_engine::{Error, Result};
+use tidemark_meta::{Command, View};
+use tidemark_runtime::{LocalFuture, Runtime};
 
 use super::calls::tests::TaskCollector;
+use super::handle::{PAIR_BYTES_MAX, RequestHandler};
+use super::message::Message;
 use super::*;
 
 /// A handler that blocks each request until `resumed` receives a message.
@@ -70,7 +78,7 @@ fn local_mutation_completes_after_caller_is_dropped() {
     let (cores, _other) = first_of_two(&tasks);
     let (resume, resumed) = flume::bounded(1);
     let is_done = Rc::new(Cell::new(false));
-    let _ = cores.0.handler.set(Rc::new(BlockedHandler { resumed, is_done: Rc::clone(&is_done) }));
+    cores.set_handler(Rc::new(BlockedHandler { resumed, is_done: Rc::clone(&is_done) }));
     let mut call = Box::pin(cores.call(0, CoreRequest::Propose(Command::Bootstrap { cluster_id: 1 })));
     assert!(block_on(poll_once(&mut call)).is_none());
     drop(call);

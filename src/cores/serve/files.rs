@@ -1,57 +1,15 @@
 //! Imports and exports whole shard files on a core.
 
-use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
-use tidemark_engine::model::{ShardRef, Version, binary};
+use tidemark_engine::model::{ShardRef, binary};
 use tidemark_engine::{Error, Result};
 
 use super::Server;
-
-/// An operation on shard files. The response is a byte string whose encoding depends on the operation.
-pub enum FileRequest {
-    /// Writes part of an incoming file. The sender chooses `name`.
-    Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
-    /// Installs a fully received file as the oldest file of its shard.
-    Install { shard: ShardRef, name: u64 },
-    /// Installs the files of another replica as the oldest files of the shard. They were sent under their
-    /// file ids on the source node, and `manifest` is that node's response to [`List`](Self::List).
-    InstallReplica { shard: ShardRef, manifest: Vec<u8> },
-    /// Installs the files from another node's [`ListNewer`](Self::ListNewer) response as the newest files of
-    /// the shard.
-    InstallNewer { shard: ShardRef, manifest: Vec<u8> },
-    /// Returns the free disk space in bytes.
-    FreeSpace,
-    /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.
-    List { shard: ShardRef },
-    /// Exports the rows with versions in `span` to a separate file, which stays readable for a limited time.
-    /// `token` must be unique per call.
-    ListNewer { shard: ShardRef, span: Range<Version>, token: u64 },
-    /// Returns the HLC timestamp up to which the shard has received all writes.
-    Watermark { shard: ShardRef },
-    /// Returns the core's WAL id and the position up to which the shard no longer needs that WAL.
-    WalPosition { shard: ShardRef },
-    /// Returns the shard's [`DigestStatus`](super::digest::DigestStatus).
-    Digest { shard: ShardRef },
-    /// Reads a byte range of a listed file.
-    Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
-}
-
-/// Maximum size of one read.
-const READ_BYTES_MAX: u64 = 4 << 20;
-
-impl FileRequest {
-    pub fn bytes(&self) -> u64 {
-        match self {
-            Self::Put { bytes, .. } => bytes.len() as u64,
-            Self::Read { length, .. } => (*length).min(READ_BYTES_MAX),
-            _ => 0,
-        }
-    }
-}
+use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
 
 impl<D: Disk> Server<D> {
     pub(super) async fn file(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {

@@ -1,0 +1,354 @@
+//! [`Cores`], through which code on one core sends requests and scans to any core and reads node-wide state.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::poll_once;
+use tidemark_engine::index::fields::FieldTypes;
+use tidemark_engine::model::{NodeId, ShardId, Version};
+use tidemark_engine::scan::request::ScanRequest;
+use tidemark_engine::{Error, Result};
+use tidemark_meta::{ClusterMeta, ShardInfo, View};
+use tidemark_net::pool::{Pool, Reservation};
+use tidemark_net::socket::uring::Accepted;
+use tidemark_runtime::{Gauges, LocalFuture, Runtime};
+
+use super::calls::{PendingReply, RunToCompletion};
+use super::cancellation::CancelledWork;
+use super::clock::Clock;
+use super::counters::{self, Counters};
+use super::in_flight::{ClusterProgress, InFlightWrites};
+use super::mesh::{MeshEndpoint, SharedGauges};
+use super::message::Message;
+use super::placement;
+use super::request::{CoreReply, CoreRequest};
+use super::scans::{PulledScan, ScanBatch, ScanStream};
+
+/// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
+/// queue elsewhere.
+pub(super) const PAIR_BYTES_MAX: u64 = 32 << 20;
+
+/// Separate credit for field type requests. A write sends them while it holds write credit, so with a single
+/// pool two cores saturated with each other's writes would deadlock.
+const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
+
+/// Handles the requests addressed to a core. Implemented by [`super::serve::Server`].
+pub(super) trait RequestHandler {
+    fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
+    fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
+    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>>;
+    /// Runs a scan and sends its batches until it finishes, or until `cancel` receives a message or closes.
+    fn send_scan(
+        &self,
+        request: ScanRequest,
+        batches: flume::Sender<Result<ScanBatch>>,
+        cancel: flume::Receiver<()>,
+    ) -> LocalFuture<()>;
+}
+
+/// A core's handle to all cores. Cheap to clone, and never leaves its core. Clones share the set of cancelled
+/// work.
+#[derive(Clone)]
+pub struct Cores(Rc<Inner>, CancelledWork);
+
+struct Inner {
+    this: usize,
+    mailboxes: Vec<flume::Sender<Message>>,
+    /// Remaining send credit per destination core.
+    credits: Vec<Pool>,
+    field_credits: Vec<Pool>,
+    handler: OnceCell<Rc<dyn RequestHandler>>,
+    runtime: Runtime,
+    view: View,
+    counters: Counters,
+    gauges: SharedGauges,
+    /// The random initial value of this core's schema change counter.
+    schema_change_base: u64,
+    clock: Clock,
+    /// The greatest HLC timestamp in the WALs that this core replayed.
+    replayed_clock: Cell<u64>,
+    in_flight: InFlightWrites,
+    progress: RefCell<Rc<ClusterProgress>>,
+    /// The other cores that took part in the last scan.
+    last_scan_cores: RefCell<Vec<usize>>,
+    write_timeout: Duration,
+    node: u64,
+}
+
+impl Cores {
+    pub(super) fn new(
+        endpoint: &MeshEndpoint,
+        runtime: Runtime,
+        view: View,
+        node: u64,
+        write_timeout: Duration,
+    ) -> Self {
+        // The shift keeps the sum over all cores far from overflow.
+        let schema_change_base = runtime.random() >> 16;
+        endpoint.gauges.schema_changes.set(endpoint.core, schema_change_base);
+        let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
+        let inner = Inner {
+            this: endpoint.core,
+            mailboxes: endpoint.senders.clone(),
+            credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_BYTES_MAX)).collect(),
+            field_credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_FIELDS_BYTES_MAX)).collect(),
+            handler: OnceCell::new(),
+            runtime,
+            view,
+            counters: Counters::default(),
+            gauges: endpoint.gauges.clone(),
+            schema_change_base,
+            clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
+            replayed_clock: Cell::default(),
+            in_flight: InFlightWrites::default(),
+            progress: RefCell::default(),
+            last_scan_cores: RefCell::default(),
+            write_timeout,
+            node,
+        };
+        Self(Rc::new(inner), CancelledWork::default())
+    }
+
+    /// Sets the handler of this core's requests. Called once, when the store is open.
+    pub(super) fn set_handler(&self, handler: Rc<dyn RequestHandler>) {
+        assert!(self.0.handler.set(handler).is_ok(), "BUG: a core opened twice");
+    }
+
+    pub(super) fn write_timeout(&self) -> Duration {
+        self.0.write_timeout
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.mailboxes.len()
+    }
+
+    /// Returns this core's index.
+    pub fn this(&self) -> usize {
+        self.0.this
+    }
+
+    pub fn runtime(&self) -> &Runtime {
+        &self.0.runtime
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.0.counters
+    }
+
+    pub fn connections(&self) -> &Gauges {
+        &self.0.gauges.connections
+    }
+
+    /// Returns each core's most recent count of idle connections.
+    pub fn idle_connections(&self) -> &Gauges {
+        &self.0.gauges.idle_connections
+    }
+
+    /// Returns a counter that grows with every acknowledged change to series, fields or tag keys on any core.
+    /// It starts at a random value, because other nodes remember it across restarts of this node.
+    pub fn schema_changes(&self) -> u64 {
+        self.0.gauges.schema_changes.sum()
+    }
+
+    pub(super) fn publish_schema_changes(&self, changes: u64) {
+        self.0.gauges.schema_changes.set(self.0.this, self.0.schema_change_base + changes);
+    }
+
+    /// Returns the number of running queries on each core.
+    pub fn query_counts(&self) -> &Gauges {
+        &self.0.gauges.queries
+    }
+
+    /// Returns this core's view of the cluster metadata.
+    pub fn view(&self) -> &View {
+        &self.0.view
+    }
+
+    /// Returns this node's id.
+    pub fn node(&self) -> u64 {
+        self.0.node
+    }
+
+    /// Issues the version for a new batch or delete. See `clock.rs`.
+    pub fn version(&self) -> Version {
+        self.0.clock.next(self.0.runtime.monotonic_ns())
+    }
+
+    /// Advances the HLC so that all later versions have a timestamp greater than `clock`.
+    pub fn observe_timestamp(&self, clock: u64) {
+        self.0.clock.observe(clock, self.0.runtime.monotonic_ns());
+    }
+
+    /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
+    /// whole node.
+    pub fn record_start(&self) {
+        self.0.gauges.started.set(0, self.version().0);
+    }
+
+    /// Returns the HLC timestamp of the previous incarnation's last write on this core.
+    pub fn replayed_clock(&self) -> u64 {
+        self.0.replayed_clock.get()
+    }
+
+    pub(super) fn set_replayed_clock(&self, clock: u64) {
+        self.0.replayed_clock.set(clock);
+    }
+
+    /// Returns the HLC timestamp at which this incarnation started.
+    pub fn started(&self) -> u64 {
+        self.0.gauges.started.max()
+    }
+
+    /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
+    /// `cluster/meta/clock_sync.rs`.
+    pub fn hlc_upper_bound(&self) -> u64 {
+        self.0.gauges.hlc_upper_bound.max()
+    }
+
+    pub fn set_hlc_upper_bound(&self, clock: u64) {
+        self.0.gauges.hlc_upper_bound.set(0, clock);
+    }
+
+    /// Returns the tracker of writes and deletes that were versioned on this core and are still being
+    /// replicated.
+    pub fn in_flight(&self) -> &InFlightWrites {
+        &self.0.in_flight
+    }
+
+    /// Returns the last known replication progress of the cluster.
+    pub fn cluster_progress(&self) -> Rc<ClusterProgress> {
+        Rc::clone(&self.0.progress.borrow())
+    }
+
+    pub(super) fn set_cluster_progress(&self, progress: ClusterProgress) {
+        *self.0.progress.borrow_mut() = Rc::new(progress);
+    }
+
+    /// Returns the local core that owns a shard, or `None` if this node has no replica of it.
+    pub fn core_of(&self, shard: &ShardInfo) -> Option<usize> {
+        let owner = shard.owner(NodeId(self.node()))?;
+        Some(placement::core_of(owner.slot, self.count()))
+    }
+
+    /// Sends a request to a core and waits for the reply. Fails with `Error::Full` if the mailbox stays full
+    /// for the write timeout. Once sent, a mutating request runs to completion even if this future is
+    /// dropped.
+    pub async fn call(&self, core: usize, request: CoreRequest) -> Result<CoreReply> {
+        let inner = &*self.0;
+        if core == inner.this {
+            let handler = inner.handler.get().ok_or(Error::Closed)?;
+            let (is_read_only, priority) = (request.is_cancellable_read(), request.priority());
+            let work = handler.serve(request);
+            return Ok(match is_read_only {
+                true => work.await,
+                false => RunToCompletion::new(work, priority, &inner.runtime).await,
+            });
+        }
+        counters::add(&inner.counters.mailbox_requests, 1);
+        let credit = self.reserve_credit(core, &request).await?;
+        let (message, pending_reply) = PendingReply::for_request(request, credit, &self.1, &inner.runtime);
+        inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
+        pending_reply.wait().await
+    }
+
+    /// Reserves space in a core's mailbox, in FIFO order.
+    async fn reserve_credit(&self, core: usize, request: &CoreRequest) -> Result<Reservation> {
+        let inner = &*self.0;
+        let pool = match request {
+            CoreRequest::RegisterFields { .. } => &inner.field_credits[core],
+            _ => &inner.credits[core],
+        };
+        let Some(bytes) = request.bytes() else { return Ok(pool.empty()) };
+        let mut reserving = pin!(pool.reserve(bytes.min(pool.limit())));
+        let reserved = match poll_once(&mut reserving).await {
+            Some(reserved) => Some(reserved),
+            None => inner.runtime.timeout(inner.write_timeout, reserving).await,
+        };
+        reserved.and_then(|reserved| reserved.ok()).ok_or_else(|| {
+            counters::add(&inner.counters.mailbox_full, 1);
+            Error::Full { what: "core mailbox".into() }
+        })
+    }
+
+    /// Returns this core's field type cache, used to validate batches before they leave the node. Returns
+    /// `None` during startup.
+    pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
+        Some(self.0.handler.get()?.field_types())
+    }
+
+    /// Wakes the other cores that took part in the last scan. Called before a new query is parsed, because
+    /// consecutive queries tend to need the same cores.
+    pub fn prewake_scan_cores(&self) {
+        if self.0.runtime.is_lightly_loaded() {
+            for core in self.0.last_scan_cores.borrow().iter() {
+                // If the core is gone, the scan itself reports the error.
+                let _ = self.0.mailboxes[*core].send(Message::ScanExpected);
+            }
+        }
+    }
+
+    /// Starts concurrent scans on several cores. `is_entire_query` means that no other node takes part. In
+    /// that case a single scan on this core is pulled on demand; otherwise scans run ahead of the consumer.
+    pub async fn scan(
+        &self,
+        requests: Vec<(usize, ScanRequest)>,
+        is_entire_query: bool,
+    ) -> Result<Vec<ScanStream>> {
+        let inner = &*self.0;
+        let handler = inner.handler.get().ok_or(Error::Closed)?;
+        let is_only_scan = is_entire_query && requests.len() == 1;
+        let is_long = inner.runtime.is_long_query();
+        let others = requests.iter().map(|(core, _)| *core).filter(|core| *core != inner.this);
+        *inner.last_scan_cores.borrow_mut() = if is_only_scan { Vec::new() } else { others.collect() };
+        let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
+        for (core, request) in requests {
+            if core == inner.this && is_only_scan {
+                return Ok(vec![ScanStream::pulled(handler.scan(request).await?)]);
+            }
+            let (stream, batches, cancel) = ScanStream::channel(&self.1, &inner.runtime);
+            if core == inner.this {
+                local_scan = Some(handler.send_scan(request, batches, cancel));
+            } else {
+                counters::add(&inner.counters.scans_elsewhere, 1);
+                let message = Message::Scan { request, is_long, batches, cancel };
+                inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
+            }
+            streams.push(stream);
+        }
+        // Run the local scan while the other cores wake up. If it does not finish, it becomes a task, and
+        // polling for the other cores' results would delay that task.
+        if let Some(mut local_scan) = local_scan
+            && (!inner.runtime.is_lightly_loaded() || poll_once(&mut local_scan).await.is_none())
+        {
+            inner.runtime.spawn_query(is_long, local_scan);
+        } else {
+            streams.iter_mut().for_each(ScanStream::expect_soon);
+        }
+        Ok(streams)
+    }
+
+    /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
+    /// statements' cancellations.
+    pub fn for_statement(&self) -> Self {
+        Self(Rc::clone(&self.0), CancelledWork::default())
+    }
+
+    /// Waits until the scans and requests cancelled through this handle have released their memory.
+    pub async fn wait_for_cancelled(&self) {
+        self.1.wait_stopped().await;
+    }
+
+    /// Transfers a connection to another core. The caller must update both cores' connection counts.
+    pub fn hand_over(&self, core: usize, connection: Accepted) {
+        // A closed mailbox means that the server is shutting down, so the connection is just closed.
+        let _ = self.0.mailboxes[core].send(Message::Connection(connection));
+    }
+
+    /// Maps each live shard on this node to its core.
+    pub fn placements(&self, data: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
+        let owned = data.shards_of(NodeId(self.node()));
+        owned.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
+    }
+}

@@ -1,0 +1,30 @@
+//! The messages that travel through the mailboxes of the cores.
+
+use tidemark_engine::Result;
+use tidemark_engine::scan::request::ScanRequest;
+use tidemark_net::socket::uring::Accepted;
+
+use super::request::{CoreReply, CoreRequest};
+use super::scans::ScanBatch;
+
+/// A message between cores.
+pub(super) enum Message {
+    Call {
+        request: CoreRequest,
+        reply: flume::Sender<CoreReply>,
+        /// Cancellation signal. Set only for read-only requests.
+        cancel: Option<flume::Receiver<()>>,
+    },
+    Scan {
+        request: ScanRequest,
+        /// Whether the query already counts as long-running.
+        is_long: bool,
+        batches: flume::Sender<Result<ScanBatch>>,
+        /// A message on this channel, or its closing, cancels the scan.
+        cancel: flume::Receiver<()>,
+    },
+    /// A scan is likely to follow. See [`super::Cores::prewake_scan_cores`].
+    ScanExpected,
+    /// A connection for this core to serve.
+    Connection(Accepted),
+}

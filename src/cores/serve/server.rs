@@ -1,0 +1,408 @@
+//! [`Server`], which executes each request and scan against the core's store.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidemark_engine::disk::Disk;
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::scan::Scan;
+use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
+use tidemark_engine::{Error, Result};
+use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, OwnerState, ProposalResult};
+use tidemark_runtime::{LocalFuture, Priority};
+
+use super::digest::Digests;
+use super::services::NodeServices;
+use crate::cores::cancellation::until_cancelled;
+use crate::cores::clock::node_of;
+use crate::cores::handle::RequestHandler;
+use crate::cores::in_flight::{ClusterProgress, PendingReplication};
+use crate::cores::scans::next_batch;
+use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, PulledScan, ScanBatch};
+
+/// How long a request for an unknown object may wait for the leader's metadata.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A core counts as busy at this write rate, which fills a file within seconds. The rate is measured over
+/// `BUSY_WINDOW_NS`.
+const BUSY_VALUES_PER_SECOND: u64 = 500_000;
+const BUSY_WINDOW_NS: u64 = 400_000_000;
+
+/// Serves the requests addressed to one core.
+pub struct Server<D: Disk> {
+    pub(super) store: Store<D>,
+    pub(super) cores: Cores,
+    /// Set only on core 0.
+    meta: Option<MetaStore>,
+    services: Rc<dyn NodeServices>,
+    pub(super) digests: RefCell<Digests>,
+    /// The last write rate sample: its time, the total of values written, and whether the core was busy.
+    write_rate_sample: Cell<(u64, u64, bool)>,
+    /// See [`PendingReplication::received`].
+    received: RefCell<BTreeMap<NodeId, u64>>,
+}
+
+impl<D: Disk> RequestHandler for Rc<Server<D>> {
+    fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
+        self.store.field_types()
+    }
+
+    fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply> {
+        let server = Rc::clone(self);
+        Box::pin(async move { server.handle(request).await })
+    }
+
+    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>> {
+        let server = Rc::clone(self);
+        Box::pin(async move { server.open_scan(request).await })
+    }
+
+    fn send_scan(
+        &self,
+        request: ScanRequest,
+        batches: flume::Sender<Result<ScanBatch>>,
+        cancel: flume::Receiver<()>,
+    ) -> LocalFuture<()> {
+        let server = Rc::clone(self);
+        Box::pin(async move {
+            // Stops as soon as the caller drops its stream.
+            until_cancelled(server.send_batches(request, batches), cancel).await;
+        })
+    }
+}
+
+impl<D: Disk> Server<D> {
+    pub fn new(
+        store: Store<D>,
+        cores: Cores,
+        meta: Option<MetaStore>,
+        services: Rc<dyn NodeServices>,
+    ) -> Self {
+        let (digests, write_rate_sample, received) = Default::default();
+        Self { store, cores, meta, services, digests, write_rate_sample, received }
+    }
+
+    pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+        self.handle(request).await
+    }
+
+    async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+        let reply = self.dispatch(request).await;
+        // Publish before replying, so that a caller that sees the reply also sees the new counter.
+        self.cores.publish_schema_changes(self.store.schema_changes());
+        reply
+    }
+
+    async fn dispatch(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+        match request {
+            CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
+            CoreRequest::RegisterFields { group, requested } => {
+                CoreReply::Fields(self.store.register_fields(group, requested).await)
+            }
+            CoreRequest::KnownFields { group, requested } => {
+                CoreReply::Fields(self.store.known_fields(group, requested).await)
+            }
+            CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
+            CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
+            CoreRequest::ForgetMeasurement { group, measurement } => {
+                CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
+            }
+            CoreRequest::Catalog(request) => CoreReply::Catalog(self.catalog(request).await),
+            CoreRequest::Propose(command) => CoreReply::Proposed(self.propose(command).await),
+            CoreRequest::Leader => {
+                let this = NodeId(self.cores.node());
+                CoreReply::Leader(self.meta.as_ref().and_then(|meta| meta.leader_node(this)))
+            }
+            CoreRequest::CatchUp => {
+                self.catch_up().await;
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::InstallMetadata(data) => {
+                self.install_local(data);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
+            CoreRequest::ReReplicate { from, since } => {
+                CoreReply::ReReplicated(self.re_replicate(from, since).await)
+            }
+            CoreRequest::UpdateProgress(progress) => {
+                self.store.set_watermark(progress.watermark);
+                self.store.retain_wal_since(self.cores.version().0, progress.settled);
+                self.drop_corrupt_replicas(&progress);
+                self.cores.set_cluster_progress(progress);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::SetReadOnly(reason) => {
+                self.store.set_read_only(&reason);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::Adopt(entries) => CoreReply::Done(self.store.adopt(entries).await),
+            CoreRequest::Stats => CoreReply::Stats(Box::new(self.stats())),
+            CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
+            CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
+            CoreRequest::KillQuery { id } => CoreReply::Killed(self.services.kill_query(id)),
+            CoreRequest::ExchangeLate(watches) => CoreReply::Late(self.services.exchange_late(watches)),
+            CoreRequest::RunContinuousQueries { database, name, time } => CoreReply::ContinuousQueriesRun(
+                self.services.run_continuous_queries(database, name, time).await,
+            ),
+            CoreRequest::CountSenders(begin) => CoreReply::Senders(self.services.count_senders(begin)),
+            CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
+            CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
+            CoreRequest::WatchRejects(database) => {
+                self.services.watch_rejects(&database);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::StoreRejects(rejects) => {
+                self.services.store_rejects(rejects);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::Rejects { database } => CoreReply::Rejects(self.services.rejects(database).await),
+            CoreRequest::History { since_ms } => {
+                CoreReply::History(Box::new(self.services.history(since_ms)))
+            }
+            CoreRequest::File(request) => CoreReply::File(self.file(request).await),
+            CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
+        }
+    }
+
+    pub(super) fn now_ns(&self) -> u64 {
+        self.cores.runtime().monotonic_ns()
+    }
+
+    async fn write(&self, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
+        for write in &writes {
+            let version = write.batch.version();
+            self.received
+                .borrow_mut()
+                .entry(node_of(version))
+                .and_modify(|clock| *clock = version.0.max(*clock))
+                .or_insert(version.0);
+            let unknown = self.store.unknown_fields(write.group, &write.batch);
+            // A late batch, such as a hint, must not restore field types that a delete has freed.
+            if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
+                continue;
+            }
+            for requested in unknown {
+                self.register_fields(write.group, &requested).await?;
+            }
+        }
+        // If the write pool is full, wait up to the write timeout for snapshots to free memory. After that,
+        // the store rejects the write.
+        self.cores.runtime().timeout(self.cores.write_timeout(), self.store.wait_for_capacity(&writes)).await;
+        self.store.write(writes, self.now_ns()).await
+    }
+
+    /// Registers fields with the shard group's type authority core. Caches and returns their authoritative
+    /// types.
+    pub(super) async fn register_fields(
+        &self,
+        group: ShardGroupId,
+        requested: &[FieldDefinition],
+    ) -> Result<Vec<FieldDefinition>> {
+        let registered =
+            look_up(&self.store.field_types(), || self.cores.register_fields(group, requested.to_vec()))
+                .await?;
+        self.store.learn_fields(group, &registered);
+        Ok(registered)
+    }
+
+    async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {
+        let mut outcome = Ok(());
+        for shard in shards {
+            // Keep dropping the remaining shards after an error.
+            outcome = outcome.and(self.store.drop_shard(shard).await);
+        }
+        outcome
+    }
+
+    /// Commits a command. Returns once all local cores and all up-to-date nodes have applied it.
+    async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
+        let unavailable = |error: Error| MetaError::Unavailable(error.to_string());
+        let meta = self.meta.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
+        if let Some(error) = self.store.read_only_error() {
+            return Err(unavailable(error));
+        }
+        let ProposalResult { outcome, index } = meta.propose(command).await;
+        if let Some(error @ Error::ReadOnly { .. }) = meta.fatal_error() {
+            self.store.set_read_only(&error);
+        }
+        self.cores.view().wait_for_index(index).await;
+        if outcome.is_ok() && !meta.is_alone() {
+            meta.wait_applied(index, self.cores.cluster_progress().known_index).await;
+        }
+        outcome
+    }
+
+    async fn catch_up(&self) {
+        let Some(meta) = &self.meta else { return };
+        let caught_up = async {
+            if let Some(index) = meta.read_index(CATCH_UP_TIMEOUT).await {
+                self.cores.view().wait_for_index(index).await;
+            }
+        };
+        self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
+    }
+
+    /// Installs newer metadata on all cores. This core goes last, so that every core has any version visible
+    /// here.
+    pub(super) async fn install(&self, data: Arc<ClusterMeta>) {
+        self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&data))).await;
+        self.install_local(data);
+    }
+
+    /// Installs newer metadata on this core.
+    fn install_local(&self, data: Arc<ClusterMeta>) {
+        if data.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
+            // Other nodes can now send writes, and some may arrive out of order.
+            self.store.set_watermark(0);
+        }
+        self.update_joining_shards(&data);
+        self.cores.view().install(data);
+        self.services.metadata_changed();
+    }
+
+    fn pending_replication(&self) -> Option<PendingReplication> {
+        let (clock, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
+        let settled = oldest_pending.values().copied().fold(clock, u64::min);
+        let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
+        let mut pending =
+            PendingReplication { clock, settled, oldest_pending, received, gaps, is_busy: self.is_busy() };
+        for (node, clock) in self.services.oldest_hints()? {
+            pending.add_pending(node, clock);
+        }
+        Some(pending)
+    }
+
+    fn is_busy(&self) -> bool {
+        let (now_ns, values) = (self.now_ns(), self.store.values_written());
+        let (since_ns, before, _) = self.write_rate_sample.get();
+        if now_ns >= since_ns + BUSY_WINDOW_NS {
+            let is_busy = (values - before).saturating_mul(1_000_000_000) / (now_ns - since_ns)
+                >= BUSY_VALUES_PER_SECOND;
+            self.write_rate_sample.set((now_ns, values, is_busy));
+        }
+        self.write_rate_sample.get().2
+    }
+
+    /// Passes the store the shards that this node is joining and whose older rows it does not have yet.
+    pub(in crate::cores) fn update_joining_shards(&self, data: &ClusterMeta) {
+        let joining = data.shards_of(NodeId(self.cores.node()));
+        let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
+        let joining = joining.map(|(_, shard, _)| shard.id).collect();
+        self.store.set_joining(joining);
+    }
+
+    /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
+    /// that the shard is copied again.
+    fn drop_corrupt_replicas(&self, progress: &ClusterProgress) {
+        let (data, this) = (self.cores.view().current(), NodeId(self.cores.node()));
+        let is_unreachable =
+            |node: NodeId| progress.unreachable.iter().any(|(unreachable, _)| *unreachable == node);
+        for ShardRef { shard, group } in self.store.take_corrupt_shards() {
+            let info = data.live_group(group).and_then(|group| group.shard(shard));
+            let mut others = info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != this);
+            if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
+                continue;
+            }
+            tracing::warn!(
+                shard = shard.0,
+                "shard has corrupt files; dropping the local replica and copying it from another node"
+            );
+            let cores = self.cores.clone();
+            self.cores.runtime().spawn(Priority::Background, async move {
+                // If this fails, the next read of the corrupt data triggers a retry.
+                let _ = cores.propose(Command::DropReplica { group, shard, node: this }).await;
+            });
+        }
+    }
+
+    async fn re_replicate(&self, from: NodeId, since: u64) -> Result<u64> {
+        let (mut recent, mut count) = (self.store.wal_tail(since).await?, 0);
+        while let Some(writes) = recent.next(|version| version.0 >= since && node_of(version) == from).await?
+        {
+            count += writes.len() as u64;
+            self.services.hint_other_owners(writes).await?;
+        }
+        Ok(count)
+    }
+
+    pub(super) fn spawn_drop_shards(&self, dropped: Vec<ShardRef>) {
+        for core in 0..self.cores.count() {
+            let (cores, dropped) = (self.cores.clone(), dropped.clone());
+            self.cores.runtime().spawn(Priority::Background, async move {
+                if let Err(error) = cores.execute(core, CoreRequest::DropShards(dropped)).await {
+                    tracing::warn!(%error, core, "failed to remove dropped shards; startup will retry");
+                }
+            });
+        }
+    }
+
+    fn stats(&self) -> CoreStats {
+        let mut stats = CoreStats {
+            meta_voters: self.meta.as_ref().map_or(0, |meta| meta.voters() as u64),
+            counters: self.cores.counters().values(),
+            store: self.store.stats(),
+            ..CoreStats::default()
+        };
+        self.services.fill_stats(&mut stats);
+        stats
+    }
+
+    async fn catalog(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
+        let views = self.store.views(&request.shards).await?;
+        let reservation = self.store.pools().query.reserve(0)?;
+        tidemark_engine::scan::query_schema(views, &request, Some(reservation)).await
+    }
+
+    async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn PulledScan>> {
+        let views = self.store.views(&request.shards).await?;
+        let reservation = self.store.pools().query.reserve(0)?;
+        Ok(Box::new(Scan::<D>::start(views, request, Some(reservation)).await?))
+    }
+
+    /// Runs a scan and sends its chunks in batches, followed by the error if it fails.
+    async fn send_batches(&self, request: ScanRequest, batches: flume::Sender<Result<ScanBatch>>) {
+        let failure = match self.scan_into(request, &batches).await {
+            Ok(()) => return,
+            Err(error) => error,
+        };
+        let _ = batches.send_async(Err(failure)).await;
+    }
+
+    async fn scan_into(
+        &self,
+        request: ScanRequest,
+        batches: &flume::Sender<Result<ScanBatch>>,
+    ) -> Result<()> {
+        let mut scan = self.open_scan(request).await?;
+        loop {
+            let batch = next_batch(&mut *scan).await?;
+            if batch.is_last {
+                // Free the scan's memory before the consumer receives the last chunk.
+                drop(scan);
+                let _ = batches.send_async(Ok(batch)).await;
+                return Ok(());
+            }
+            if batches.send_async(Ok(batch)).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl<D: Disk> PulledScan for Scan<D> {
+    fn peak_bytes(&self) -> u64 {
+        Scan::peak_bytes(self)
+    }
+
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
+        Box::pin(Scan::next(self))
+    }
+}

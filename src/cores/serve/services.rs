@@ -1,0 +1,48 @@
+//! The interface through which a core serves requests that belong to higher layers.
+
+use tidemark_engine::Result;
+use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_query::Reject;
+use tidemark_runtime::LocalFuture;
+
+use crate::cores::CoreStats;
+use crate::cores::in_flight::GapClocks;
+use crate::cores::request::{
+    KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+};
+
+/// Operations of the higher layers that other cores can request.
+pub trait NodeServices: 'static {
+    /// Adds the higher layers' counters to `stats`.
+    fn fill_stats(&self, stats: &mut CoreStats);
+    /// Returns the queries that are running on this core.
+    fn queries(&self) -> Vec<QueryInfo>;
+    fn kill_query(&self, id: u64) -> KillOutcome;
+    /// Called after this core installs newer metadata.
+    fn metadata_changed(&self);
+    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark>;
+    /// Resolves when the queries have run. The error message is meant for the client.
+    fn run_continuous_queries(
+        &self,
+        database: String,
+        name: String,
+        time: i64,
+    ) -> LocalFuture<Result<(), String>>;
+    /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
+    /// before the restart are still loading.
+    fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;
+    /// Returns the gaps known to this core: writes that nodes are missing and that have no hints.
+    fn gaps(&self) -> GapClocks;
+    /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
+    /// success.
+    fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
+    fn count_senders(&self, begin: bool) -> Vec<SenderCount>;
+    fn tagged_stats(&self) -> Vec<TaggedStats>;
+    fn statement_stats(&self) -> Vec<StatementStats>;
+    fn history(&self, since_ms: i64) -> NodeHistory;
+    /// Called when another core rejected lines for a database. Does nothing unless this core streams large
+    /// request bodies.
+    fn watch_rejects(&self, _database: &str) {}
+    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
+    fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
+}
