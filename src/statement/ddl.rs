@@ -9,9 +9,9 @@ use tidemark_influxql::redact_url;
 use tidemark_meta::{
     Command, MetaError, RetentionPolicyChange, RetentionPolicySpec, SubscriptionMode as MetaSubscriptionMode,
 };
-use tidemark_query::error::QueryError;
+use tidemark_query::error::{QueryError, Result};
 
-use super::{Environment, Result, normalize};
+use super::{Environment, normalize};
 
 /// Proposes a command and discards its outcome.
 pub async fn propose(environment: &impl Environment, command: Command) -> Result<()> {

@@ -21,7 +21,7 @@ use tidemark_query::result::ResultSink;
 use tidemark_runtime::Priority;
 
 use super::delete::coordinator::Deletes;
-use super::environment::NodeEnvironment;
+use super::node_environment::NodeEnvironment;
 use super::node_status::Reports;
 use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};

@@ -6,10 +6,9 @@ use tidemark_engine::model::Value;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::points::{Points, Series};
-use tidemark_query::error::QueryError;
+use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::{PointRows, PointWriter};
 
-use super::Result;
 use crate::cores::Cores;
 use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 

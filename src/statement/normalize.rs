@@ -2,9 +2,7 @@
 
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use tidemark_meta::ClusterMeta;
-use tidemark_query::error::QueryError;
-
-use super::Result;
+use tidemark_query::error::{QueryError, Result};
 
 /// Checks that the database of every source and target exists, and has a default retention policy if needed.
 pub fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {

@@ -1,15 +1,19 @@
 //! Runs statements against in-memory metadata and cores. Expected results were recorded from influxd 1.6.7.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::NodeId;
-use tidemark_influxql::parse_statement;
-use tidemark_meta::{NodeInfo, apply};
-use tidemark_query::result::CollectingSink;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_influxql::ast::Statement;
+use tidemark_influxql::{ResolvedStatement, parse_statement};
+use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, NodeInfo, Outcome, apply};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::{CollectingSink, Series};
 use tidemark_query::show::fixture::{FakeSource, print};
-use tidemark_query::show::meta::{RunningNode, RunningQuery};
+use tidemark_query::show::meta::{ClusterStatus, RunningNode, RunningQuery};
 
+use super::cluster_queries::{Rejects, RunningQueries};
 use super::*;
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.

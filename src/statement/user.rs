@@ -2,8 +2,9 @@
 
 use tidemark_influxql::ast::Privilege;
 use tidemark_meta::{Command, MetaError, Privilege as Granted};
+use tidemark_query::error::Result;
 
-use super::{Environment, Result, ddl};
+use super::{Environment, ddl};
 
 /// Creates a user. Succeeds if the user already exists with the same password and admin flag.
 pub async fn create(environment: &impl Environment, name: &str, password: &str, admin: bool) -> Result<()> {

@@ -9,12 +9,12 @@ use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
 use tidemark_meta::{DatabaseInfo, DeleteTarget};
 use tidemark_query::DataSource;
-use tidemark_query::error::QueryError;
+use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
 use tidemark_query::show::schema::{self, Condition, MeasurementFilter};
 use tidemark_query::tag_filter::{names, tag_filter};
 
-use super::{Environment, Result};
+use super::Environment;
 
 pub async fn delete(
     statement: &DeleteStatement,

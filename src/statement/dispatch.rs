@@ -1,0 +1,172 @@
+//! Dispatches a statement to its implementation.
+
+use std::rc::Rc;
+
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_influxql::ResolvedStatement;
+use tidemark_influxql::ast::Statement;
+use tidemark_meta::{Command, Privilege, UserInfo};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::{ResultSink, Series};
+use tidemark_query::{DataSource, show};
+
+use super::{Environment, ddl, delete, user};
+
+/// Per-request state for executing statements.
+#[derive(Debug, Clone)]
+pub struct Context {
+    /// The authenticated user, or `None` if authentication is not required.
+    pub user: Option<UserInfo>,
+    /// The current time in nanoseconds since the Unix epoch.
+    pub now: i64,
+    /// Bytes of memory one statement may hold on each core.
+    pub budget_bytes: u64,
+    /// The yield budget for iterating over long lists.
+    pub yield_budget: Rc<YieldBudget>,
+}
+
+impl Context {
+    fn request<'a>(&'a self, statement: &'a ResolvedStatement) -> show::ShowContext<'a> {
+        show::ShowContext {
+            database: statement.database(),
+            retention_policy: statement.retention_policy(),
+            now: self.now,
+            budget_bytes: self.budget_bytes,
+            budget: &self.yield_budget,
+        }
+    }
+
+    fn may_read(&self, database: &str) -> bool {
+        self.user.as_ref().is_none_or(|user| user.is_authorized(Privilege::Read, database))
+    }
+}
+
+/// Executes one statement and writes its result to `sink`.
+pub async fn execute(
+    resolved: &ResolvedStatement,
+    context: &Context,
+    source: &impl DataSource,
+    environment: &impl Environment,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    let meta = environment.meta();
+    let request = context.request(resolved);
+    match resolved.statement() {
+        Statement::Select(_) | Statement::Explain(_) => {
+            Err(QueryError::statement("BUG: a SELECT is executed by the read path"))
+        }
+
+        Statement::CreateDatabase(create) => ddl::create_database(environment, create).await,
+        Statement::DropDatabase { name } => {
+            ddl::propose_drop(environment, Command::DropDatabase { name: name.clone() }).await
+        }
+        Statement::CreateRetentionPolicy(create) => ddl::create_retention_policy(environment, create).await,
+        Statement::AlterRetentionPolicy(alter) => ddl::alter_retention_policy(environment, alter).await,
+        Statement::DropRetentionPolicy { name, database } => {
+            let command = Command::DropRetentionPolicy { database: database.clone(), name: name.clone() };
+            ddl::propose_drop(environment, command).await
+        }
+        Statement::CreateContinuousQuery(create) => ddl::create_continuous_query(environment, create).await,
+        Statement::DropContinuousQuery { name, database } => {
+            ddl::drop_continuous_query(environment, database, name).await
+        }
+        Statement::CreateSubscription(create) => ddl::create_subscription(environment, create).await,
+        Statement::DropSubscription { name, database, retention_policy } => {
+            let command = Command::DropSubscription {
+                database: database.clone(),
+                retention_policy: retention_policy.clone(),
+                name: name.clone(),
+            };
+            ddl::propose(environment, command).await
+        }
+
+        Statement::CreateUser { name, password, admin } => {
+            user::create(environment, name, password, *admin).await
+        }
+        Statement::DropUser { name } => {
+            ddl::propose(environment, Command::DropUser { name: name.clone() }).await
+        }
+        Statement::SetPassword { name, password } => user::set_password(environment, name, password).await,
+        Statement::Grant { privilege, database, user } => {
+            user::set_privilege(environment, user, database, user::to_meta_privilege(*privilege)).await
+        }
+        Statement::Revoke { privilege, database, user } => {
+            user::revoke(environment, user, database, *privilege).await
+        }
+        Statement::GrantAdmin { user } => user::set_admin(environment, user, true).await,
+        Statement::RevokeAdmin { user } => user::set_admin(environment, user, false).await,
+
+        Statement::Delete(statement) => delete::delete(statement, &request, source, environment).await,
+        Statement::DropSeries(statement) => {
+            delete::drop_series(statement, &request, source, environment).await
+        }
+        Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
+        Statement::DropShard { id } => {
+            ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
+        }
+        Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id)).await,
+
+        Statement::ShowMeasurements(statement) => {
+            show::measurements(statement, &request, source, &meta, context.user.as_ref(), sink).await
+        }
+        Statement::ShowSeries(statement) => show::series(statement, &request, source, sink).await,
+        Statement::ShowFieldKeys(statement) => show::field_keys(statement, &request, source, sink).await,
+        Statement::ShowTagKeys(statement) => show::tags::tag_keys(statement, &request, source, sink).await,
+        Statement::ShowTagValues(statement) => {
+            show::tags::tag_values(statement, &request, source, sink).await
+        }
+        Statement::ShowCardinality(statement) => {
+            show::cardinality::cardinality(statement, &request, source, sink).await
+        }
+
+        Statement::ShowDatabases => show::meta::databases(&meta, context.user.as_ref(), sink).await,
+        Statement::ShowRetentionPolicies { .. } => {
+            show::meta::retention_policies(&meta, request.required_database()?, sink).await
+        }
+        Statement::ShowUsers => show::meta::users(&meta, sink).await,
+        Statement::ShowGrants { user } => show::meta::grants(&meta, user, sink).await,
+        Statement::ShowContinuousQueries => {
+            show::meta::continuous_queries(&meta, |database| context.may_read(database), sink).await
+        }
+        Statement::ShowSubscriptions => show::meta::subscriptions(&meta, sink).await,
+        Statement::ShowShards => show::meta::shards(&meta, sink).await,
+        Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
+        Statement::ShowReplication => {
+            show::meta::replication(&meta, &environment.cluster_status().await, sink).await
+        }
+        Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
+
+        Statement::ShowQueries => {
+            let mut running = environment.running_queries().await?;
+            running.queries.retain(|query| context.may_read(&query.database));
+            for node in &running.unreachable {
+                let warning = format!("node {node} is unreachable: its queries are not listed");
+                sink.message("warning", &warning).await?;
+            }
+            show::meta::queries(&running.queries, sink).await
+        }
+        Statement::ShowRejects { .. } => {
+            let found = environment.rejects(resolved.database()).await?;
+            for node in &found.unreachable {
+                let warning = format!("node {node} is unreachable: its rejected lines are not listed");
+                sink.message("warning", &warning).await?;
+            }
+            show::meta::rejects(&found.rejects, sink).await
+        }
+        Statement::KillQuery { id, host } => environment.kill_query(*id, host.as_deref()).await,
+        Statement::ShowStats { module } => {
+            send_series(environment.statistics(module.as_deref()).await?, sink).await
+        }
+        Statement::ShowDiagnostics { module } => {
+            send_series(environment.diagnostics(module.as_deref()).await?, sink).await
+        }
+    }
+}
+
+async fn send_series(all: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
+    for series in all {
+        sink.series(series).await?;
+    }
+    Ok(())
+}

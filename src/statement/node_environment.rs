@@ -1,0 +1,200 @@
+//! The production [`Environment`], backed by this node's cores and by RPCs to other nodes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tidemark_config::Config;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::{Cell, Series};
+use tidemark_query::show::meta::ClusterStatus;
+
+use super::Environment;
+use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
+use super::delete::coordinator::Deletes;
+use crate::auth::password;
+use crate::cores::Cores;
+use crate::read::remote::Peers;
+use crate::stats;
+
+/// A core's [`Environment`].
+pub struct NodeEnvironment {
+    cores: Cores,
+    deletes: Deletes,
+    queries: ClusterQueries,
+    config: Rc<Config>,
+    started_ns: i64,
+}
+
+impl NodeEnvironment {
+    pub fn new(cores: Cores, deletes: Deletes, peers: Peers, config: Rc<Config>) -> Self {
+        let started_ns = cores.runtime().wall_ns();
+        Self { deletes, queries: ClusterQueries::new(cores.clone(), peers), cores, config, started_ns }
+    }
+}
+
+fn hasher_busy_error() -> QueryError {
+    QueryError::statement("too many passwords are being hashed, try again")
+}
+
+impl Environment for NodeEnvironment {
+    fn meta(&self) -> Arc<ClusterMeta> {
+        self.cores.view().current()
+    }
+
+    fn retention_autocreate(&self) -> bool {
+        self.config.meta.retention_autocreate
+    }
+
+    async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
+        self.cores.propose(command).await
+    }
+
+    async fn hash_password(&self, text: String) -> Result<String> {
+        let runtime = self.cores.runtime();
+        let mut salt = [0; 16];
+        salt[..8].copy_from_slice(&runtime.random().to_le_bytes());
+        salt[8..].copy_from_slice(&runtime.random().to_le_bytes());
+        let hashed = runtime.offload(move || password::hash(&text, salt)).await;
+        hashed.ok_or_else(hasher_busy_error)?.map_err(QueryError::statement)
+    }
+
+    async fn verify_password(&self, text: String, hash: String) -> Result<bool> {
+        self.cores
+            .runtime()
+            .offload(move || password::verify(&text, &hash))
+            .await
+            .ok_or_else(hasher_busy_error)
+    }
+
+    async fn delete(&self, target: DeleteTarget) -> Result<()> {
+        self.deletes.run(target).await
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.queries.is_down(node)
+    }
+
+    /// Does nothing, because the core that committed the command has already notified the owners.
+    async fn remove_shards(&self, _: Vec<(ShardGroupId, ShardId)>) -> Result<()> {
+        Ok(())
+    }
+
+    async fn cluster_status(&self) -> ClusterStatus {
+        let (lag, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
+        let silent = lag.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
+        let clock = self.cores.version().0;
+        let lacking = lag
+            .oldest_missing
+            .iter()
+            .map(|(node, since)| (*node, clock.saturating_sub(lag.watermark.max(*since))))
+            .collect();
+        ClusterStatus {
+            lag_ns: lacking,
+            leader: self.cores.leader().await,
+            behind: lag.behind.clone(),
+            unreachable: silent.collect(),
+        }
+    }
+
+    async fn running_queries(&self) -> Result<RunningQueries> {
+        self.queries.list(&self.meta()).await
+    }
+
+    async fn rejects(&self, database: &str) -> Result<Rejects> {
+        self.queries.rejects(&self.meta(), database).await
+    }
+
+    async fn kill_query(&self, id: u64, host: Option<&str>) -> Result<()> {
+        let local_names =
+            [self.config.http.bind_address.as_str(), self.config.hostname.as_str(), "localhost"];
+        self.queries.kill(&self.meta(), &local_names, id, host).await
+    }
+
+    async fn statistics(&self, module: Option<&str>) -> Result<Vec<Series>> {
+        let cores = stats::collect_core_stats(&self.cores).await;
+        let mut all = stats::statistics(&cores, &self.config);
+        all.extend(stats::collect_tagged(&self.cores).await);
+        if module.is_none_or(|module| stats::shards::NAMES.contains(&module)) {
+            all.extend(stats::shards::statistics(&self.cores, &self.config).await);
+        }
+        all.retain(|statistic| module.is_none_or(|module| statistic.name == module));
+        all.sort_by(|a, b| a.name.cmp(b.name));
+        let series = all.into_iter().map(|statistic| {
+            let mut values = statistic.values;
+            values.sort_unstable();
+            let columns: Vec<&str> = values.iter().map(|(name, _)| *name).collect();
+            let row = values.iter().map(|(_, value)| Cell::Integer(*value)).collect();
+            let mut series = Series::from_rows(statistic.name.as_bytes(), &columns, vec![row]);
+            series.tags = statistic
+                .tags
+                .into_iter()
+                .map(|(name, value)| (name.as_bytes().to_vec(), value.into_bytes()))
+                .collect();
+            series
+        });
+        Ok(series.collect())
+    }
+
+    async fn diagnostics(&self, module: Option<&str>) -> Result<Vec<Series>> {
+        let now_ns = self.cores.runtime().wall_ns();
+        let text = |text: &str| Cell::text(text);
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let all = [
+            (
+                "build",
+                vec![
+                    ("Branch", text(crate::BUILD_BRANCH)),
+                    ("Commit", text(crate::BUILD_COMMIT)),
+                    ("Version", text(env!("CARGO_PKG_VERSION"))),
+                ],
+            ),
+            ("engine", vec![("cores", Cell::Integer(self.cores.count() as i64))]),
+            ("network", vec![("hostname", text(hostname.trim()))]),
+            (
+                "system",
+                vec![
+                    ("PID", Cell::Integer(i64::from(std::process::id()))),
+                    ("currentTime", Cell::Time(now_ns)),
+                    ("started", Cell::Time(self.started_ns)),
+                    (
+                        "uptime",
+                        text(&tidemark_influxql::duration::format_duration_go(now_ns - self.started_ns)),
+                    ),
+                ],
+            ),
+        ];
+        let meta = self.meta();
+        let selected = all.into_iter().filter(|(name, _)| module.is_none_or(|module| module == *name));
+        let series = selected.map(|(name, values)| {
+            let columns: Vec<&str> = values.iter().map(|(column, _)| *column).collect();
+            let row = values.iter().map(|(_, cell)| cell.clone()).collect();
+            Series::from_rows(name.as_bytes(), &columns, vec![row])
+        });
+        let mut series: Vec<Series> = series.collect();
+        if module.is_none_or(|module| module == CONTINUOUS_QUERIES) && !meta.continuous_query_runs.is_empty()
+        {
+            series.insert(series.len().min(1), continuous_queries(&meta));
+        }
+        Ok(series)
+    }
+}
+
+/// The SHOW DIAGNOSTICS module that reports the progress of continuous queries.
+const CONTINUOUS_QUERIES: &str = "continuous_queries";
+
+fn continuous_queries(meta: &ClusterMeta) -> Series {
+    let rows = meta.continuous_query_runs.iter().map(|run| {
+        let database = meta.database_by_id(run.database).map_or("", |database| &database.name);
+        vec![
+            Cell::text(database),
+            Cell::text(run.name.as_str()),
+            if run.last_run == i64::MIN { Cell::Null } else { Cell::Time(run.last_run) },
+            Cell::Integer(run.recompute.len() as i64),
+            Cell::text(run.error.as_str()),
+        ]
+    });
+    let columns = ["database", "name", "lastRun", "rangesDueAgain", "error"];
+    Series::from_rows(CONTINUOUS_QUERIES.as_bytes(), &columns, rows.collect())
+}
