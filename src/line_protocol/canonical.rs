@@ -4,7 +4,7 @@
 //! key is therefore cached and reused for all keys with the same tag layout.
 
 use super::Options;
-use super::fast::FAST_KEY_BYTES_MAX;
+use super::limits::FAST_KEY_BYTES_MAX;
 use super::predict::ExpectedText;
 use super::structure::{DelimiterCursor, Delimiters};
 

@@ -18,6 +18,8 @@
 use tidemark_engine::model::{FieldType, series_key};
 
 use super::canonical::{Canonicalizer, KeyForm};
+use super::fast_state::{FastPath, Predictor};
+use super::pattern::{FieldPattern, ShapePattern};
 use super::predict::{CachedTimestamp, EXPECTED_BYTES, ExpectedText};
 use super::structure::{DelimiterScanner, Delimiters};
 use super::tables::ParseCache;
@@ -31,141 +33,6 @@ pub(super) enum FastResult {
     Paused,
     /// The line must be parsed by the slow path.
     Fallback,
-}
-
-/// The longest series key and field name on the fast path. Together they stay below the key size limit.
-pub(super) const FAST_KEY_BYTES_MAX: usize = 32_768;
-const FAST_NAME_BYTES_MAX: usize = 16_384;
-
-/// Matchers for the measurement and field names of a shape.
-#[derive(Debug, Clone)]
-pub(super) struct ShapePattern {
-    measurement: ExpectedText,
-    /// True if the measurement needs no escapes and can be matched literally at the start of a line.
-    is_literal: bool,
-    fields: Vec<FieldPattern>,
-}
-
-#[derive(Debug, Clone)]
-struct FieldPattern {
-    field_type: FieldType,
-    /// True for an integer field whose name is short enough for [`read_small_integer`].
-    try_small_integer: bool,
-    /// The field name, followed by `=`.
-    name: ExpectedText,
-}
-
-impl ShapePattern {
-    /// Builds the pattern. Returns `None` if a field name needs escapes or is too long for the fast path.
-    pub fn new(measurement: &[u8], fields: &[(FieldType, Vec<u8>)]) -> Option<Self> {
-        let is_literal = |name: &[u8]| {
-            name.len() <= FAST_NAME_BYTES_MAX
-                && !name.iter().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\' | b'\n'))
-                && !matches!(name.first(), None | Some(b'\t' | 0))
-        };
-        let pattern = |(field_type, name): &(FieldType, Vec<u8>)| FieldPattern {
-            field_type: *field_type,
-            try_small_integer: *field_type == FieldType::Integer && name.len() + 1 < EXPECTED_BYTES,
-            name: ExpectedText::new(&[name.as_slice(), b"="].concat()),
-        };
-        fields.iter().all(|(_, name)| is_literal(name)).then(|| Self {
-            measurement: ExpectedText::new(measurement),
-            is_literal: is_literal(measurement) && !measurement.starts_with(b"#"),
-            fields: fields.iter().map(pattern).collect(),
-        })
-    }
-
-    /// Returns the end of the measurement name if it matches at `at`. This is a prefix match, so the caller
-    /// must check that a delimiter follows.
-    #[inline(always)]
-    pub fn name_end(&self, body: &[u8], at: usize) -> Option<usize> {
-        (self.is_literal && self.measurement.matches_at(body, at))
-            .then(|| at + self.measurement.length as usize)
-    }
-}
-
-/// The buffers and prediction state of the fast path.
-#[derive(Debug, Default)]
-pub(super) struct FastPath {
-    pub scanner: DelimiterScanner,
-    /// The encoded values of the current line. Only a prefix of the buffer is valid.
-    pub values: Vec<u8>,
-    pub last_time: Option<CachedTimestamp>,
-    pub predictor: Predictor,
-    pub canonicalizer: Canonicalizer,
-}
-
-/// Prediction state that is carried from line to line.
-#[derive(Debug, Default)]
-pub(super) struct Predictor {
-    /// The previous line's raw key ID and shape ID, each plus 1. Both are 0 at the start of a body.
-    last_raw_key_id: u32,
-    pub last_shape: u32,
-    /// For each shape, the shape that a series switched to next, plus 1. Predicts series that alternate
-    /// between field sets.
-    next_series_shape: Vec<u32>,
-    /// For each shape, the shape of the following line, plus 1. Maintained only while series are uncached.
-    pub next_line_shape: Vec<u32>,
-}
-
-impl FastPath {
-    pub fn begin_body(&mut self) {
-        // The new body may use a different precision.
-        self.last_time = None;
-        self.predictor.last_raw_key_id = 0;
-        self.predictor.last_shape = 0;
-        self.predictor.next_series_shape.clear();
-        self.predictor.next_line_shape.clear();
-    }
-
-    /// Updates the predictions with a parsed line.
-    pub fn update_predictions(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
-        if tables.is_series_cache_disabled() {
-            self.predictor.record_line_shape(shape);
-        }
-        self.predictor.update(tables, raw_key_id, shape);
-    }
-}
-
-impl Predictor {
-    /// Records the shape of a line whose series is uncached.
-    #[inline(always)]
-    pub fn record_line_shape(&mut self, shape: u32) {
-        if self.last_shape != shape + 1 {
-            self.record_shape_change(shape);
-        }
-    }
-
-    fn record_shape_change(&mut self, shape: u32) {
-        if let Some(last) = self.last_shape.checked_sub(1) {
-            let last = last as usize;
-            if self.next_line_shape.len() <= last {
-                self.next_line_shape.resize(last + 1, 0);
-            }
-            self.next_line_shape[last] = shape + 1;
-        }
-        self.last_shape = shape + 1;
-    }
-
-    #[inline]
-    fn update(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
-        if let Some(last) = self.last_raw_key_id.checked_sub(1) {
-            tables.predictions[last as usize].next = raw_key_id + 1;
-        }
-        let prediction = &mut tables.predictions[raw_key_id as usize];
-        if prediction.shape != shape + 1 {
-            if let Some(previous) = prediction.shape.checked_sub(1) {
-                let previous = previous as usize;
-                if self.next_series_shape.len() <= previous {
-                    self.next_series_shape.resize(previous + 1, 0);
-                }
-                self.next_series_shape[previous] = shape + 1;
-            }
-            prediction.shape = shape + 1;
-        }
-        self.last_raw_key_id = raw_key_id + 1;
-        self.last_shape = shape + 1;
-    }
 }
 
 /// Tries to parse the line at `at` and pass it to the sink.
@@ -535,13 +402,5 @@ mod tests {
             put_varint(&mut expected, value >> shift);
             prop_assert_eq!(&bytes[..length], expected.as_slice());
         }
-    }
-
-    #[test]
-    fn field_name_that_needs_escapes_has_no_pattern() {
-        for name in [b"a b".as_slice(), b"\ta", b"a,b", b""] {
-            assert!(ShapePattern::new(b"m", &[(FieldType::Float, name.to_vec())]).is_none());
-        }
-        assert!(ShapePattern::new(b"m", &[(FieldType::Float, b"a".to_vec())]).is_some());
     }
 }

@@ -106,6 +106,17 @@ pub fn is_definite_line_end(body: &[u8], end: usize) -> bool {
     end < body.len() && !may_be_escaped
 }
 
+/// Returns the position of the newline that ends the first line, or `None` if the line may be incomplete.
+/// Used to split a stream at line boundaries.
+pub fn complete_line(bytes: &[u8]) -> Option<usize> {
+    let newline = memchr(b'\n', bytes)?;
+    if memchr::memchr2(b'"', b'\\', &bytes[..newline]).is_none() {
+        return Some(newline);
+    }
+    let end = end_of_line(bytes, 0);
+    is_definite_line_end(bytes, end).then_some(end)
+}
+
 /// Returns the position of the first non-blank byte at or after `at`.
 pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && is_blank(line[at]) {

@@ -4,10 +4,11 @@
 use tidemark_engine::model::series_key;
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
-use super::fast::{self, FastPath};
+use super::fast;
 use super::line::{self, Line, ParseError};
-use super::tables::{ParseCache, Shape, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Sink, uncached};
+use super::pattern::ShapePattern;
+use super::tables::{Shape, extend_signature, start_signature};
+use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, Sink, uncached};
 
 /// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
@@ -21,24 +22,6 @@ pub enum Step {
     Paused,
     /// The body, or every complete line of the current chunk, has been parsed.
     Done,
-}
-
-/// Buffers and cached series and shapes, reused across bodies. Each concurrent parser needs its own.
-#[derive(Debug, Default)]
-pub struct Scratch {
-    pub(super) tables: ParseCache,
-    line: Line,
-    pub(super) values: Vec<u8>,
-    signature: Vec<u8>,
-    key: Vec<u8>,
-    pub(super) fast: FastPath,
-}
-
-impl Scratch {
-    /// Takes the latest new series key that is not valid UTF-8, for logging. Such keys are stored unchanged.
-    pub fn take_non_utf8_key(&mut self) -> Option<String> {
-        self.tables.non_utf8_key.take()
-    }
 }
 
 /// Parses one body, either all at once or in chunks. See the module documentation for an overview.
@@ -58,7 +41,7 @@ pub struct Parser {
     lines_failed: u64,
     lines_fast: u64,
     scratch: Scratch,
-    fast_path: bool,
+    pub(super) fast_path: bool,
 }
 
 /// The result of parsing one line on the slow path.
@@ -305,7 +288,7 @@ impl Parser {
                 signature: Vec::new(),
                 measurement: parsed.name(text).into_owned(),
                 measurement_id,
-                pattern: fast::ShapePattern::new(&parsed.name(text), &names),
+                pattern: ShapePattern::new(&parsed.name(text), &names),
                 fields: names,
             }
         }))
@@ -330,88 +313,4 @@ fn trim_line_end(line: &[u8]) -> &[u8] {
         line = rest;
     }
     line
-}
-
-/// See [`super::fuzz`].
-pub(super) fn fuzz(body: &[u8]) {
-    for unsigned in [false, true] {
-        let (slow, _) = collect(body, unsigned, false, Scratch::default());
-        let (fast, scratch) = collect(body, unsigned, true, Scratch::default());
-        assert_eq!(fast, slow, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
-        let (warm, mut scratch) = collect(body, unsigned, true, scratch);
-        assert_eq!(warm, slow, "BUG: warm cache changes the result for {:?}", String::from_utf8_lossy(body));
-        scratch.tables.disable_series_cache();
-        let (uncached, scratch) = collect(body, unsigned, true, scratch);
-        assert_eq!(
-            uncached,
-            slow,
-            "BUG: uncached mode changes the result for {:?}",
-            String::from_utf8_lossy(body)
-        );
-        let chunked = collect_chunked(body, unsigned, scratch);
-        assert_eq!(chunked, slow, "BUG: chunking changes the result for {:?}", String::from_utf8_lossy(body));
-    }
-}
-
-/// A parser's complete output: points, rejections and the error text.
-#[derive(Debug, PartialEq)]
-struct ParseOutput {
-    points: Vec<(u32, Vec<u8>, u64, Vec<u8>, Vec<(u8, Vec<u8>)>, i64, Vec<u8>, Vec<u8>)>,
-    rejections: Vec<(u32, String)>,
-    errors: Option<String>,
-}
-
-impl Sink for ParseOutput {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
-        assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash does not match the key");
-        let mut rest = point.values;
-        for (field_type, _) in &point.shape.fields {
-            let length = tidemark_engine::model::batch::value_length(rest, *field_type);
-            rest = &rest[length.expect("BUG: value fails to decode")..];
-        }
-        assert!(rest.is_empty(), "BUG: more values than the shape has fields");
-        self.points.push((
-            point.line,
-            point.key.to_vec(),
-            point.hash,
-            point.shape.measurement.clone(),
-            point.shape.fields.iter().map(|(field_type, name)| (*field_type as u8, name.clone())).collect(),
-            point.timestamp,
-            point.values.to_vec(),
-            point.text.to_vec(),
-        ));
-        Flow::Continue
-    }
-
-    fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
-        self.rejections.push((line, reason.to_string()));
-    }
-}
-
-fn fuzz_options(unsigned: bool) -> Options {
-    Options { precision: super::Precision::Nanosecond, now: 1_000_000_007, unsigned, validate_keys: false }
-}
-
-/// Parses a body in two chunks, split after the last newline in its first half.
-fn collect_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput {
-    let mut parser = Parser::new(fuzz_options(unsigned), scratch);
-    let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
-    let cut = memchr::memrchr(b'\n', &body[..body.len() / 2]).map_or(0, |newline| newline + 1);
-    parser.begin_chunk(false);
-    while parser.step(&body[..cut], &mut sink, 64) != Step::Done {}
-    let rest = &body[parser.consumed()..];
-    parser.begin_chunk(true);
-    while parser.step(rest, &mut sink, 64) != Step::Done {}
-    sink.errors = parser.into_errors().0;
-    sink
-}
-
-fn collect(body: &[u8], unsigned: bool, fast_path: bool, scratch: Scratch) -> (ParseOutput, Scratch) {
-    let mut parser = Parser::new(fuzz_options(unsigned), scratch);
-    parser.fast_path = fast_path;
-    let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
-    while parser.step(body, &mut sink, 64) != Step::Done {}
-    let scratch;
-    (sink.errors, scratch) = parser.into_errors();
-    (sink, scratch)
 }

@@ -8,6 +8,7 @@
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
+use super::pattern::ShapePattern;
 use super::reuse_sampler::ReuseSampler;
 
 /// A distinct combination of a measurement and an ordered list of field names and types.
@@ -23,7 +24,7 @@ pub struct Shape {
     /// Type and unescaped name of each field.
     pub fields: Vec<(FieldType, Vec<u8>)>,
     /// The fast path's matcher, or `None` if the fast path cannot match this shape.
-    pub(super) pattern: Option<super::fast::ShapePattern>,
+    pub(super) pattern: Option<ShapePattern>,
 }
 
 impl Shape {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tidemark_engine::model::batch::take_value;
-use tidemark_engine::model::{FieldType, Value, series_key};
+use tidemark_engine::model::{FieldType, TIME_MAX, TIME_MIN, Value, series_key};
 
 use super::*;
 

@@ -8,7 +8,8 @@
 use tidemark_engine::model::series_key;
 
 use super::canonical::{Canonicalizer, KeyForm};
-use super::fast::{FastPath, FastResult, read_tail};
+use super::fast::{FastResult, read_tail};
+use super::fast_state::FastPath;
 use super::structure::DelimiterScanner;
 use super::{Flow, Options, Point, Scratch, Sink, UNCACHED_SERIES};
 
