@@ -1,191 +1,16 @@
-//! Chooses how a SELECT reads its sources when rows in a tag set may have equal timestamps.
-//!
-//! InfluxDB reads the sources once per call, and only the rows that have a value for that call's field. The
-//! order of tied rows depends on all rows read, so it can differ between calls. Calls whose results depend on
-//! that order get one stream per field. All other calls share a stream, as do all calls if ties are
-//! impossible.
-//!
-//! Partial aggregation also uses a single stream; [`super::first_last`] resolves its `first` and `last` ties.
-//!
-//! Without an interval, `first` and `last` consider one row per series, from the first (or last) shard group
-//! that has any. The result is the better of the top two rows in InfluxDB's heap, regardless of the other
-//! rows.
+//! Reads the sources of a SELECT once per [`ReadMode`] that its calls need, and merges those streams.
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::collections::HashSet;
 use std::rc::Rc;
 
-use tidemark_engine::model::TagNames;
-use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, ScanColumn};
-
+use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use super::selector_columns;
-use super::series_limit::series_keys;
 use super::sources::{InputBatch, SourceMerger};
-use super::tie_order::{TIED_SERIES_MAX, TieOrder};
 use crate::control::Control;
 use crate::error::Result;
-use crate::functions::reduce::Reduce;
-use crate::plan::rewrite::time_range;
-use crate::plan::types::Type;
-use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource};
+use crate::plan::{Plan, PlannedSource};
 use crate::rows::SeriesId;
 use crate::source::DataSource;
-
-/// How a stream reads its rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadMode {
-    /// Reads all inputs together, or partial aggregates. Ties are ordered only for raw queries.
-    Shared,
-    /// Reads the rows that have a value for this input, in InfluxDB's order.
-    Ordered(usize),
-    /// Reads the first two rows of each tag set that have a value for `column`, in the given direction.
-    FirstLast { column: usize, descending: bool },
-    /// Reads all inputs, but only at the timestamps of the selected points; see [`super::selector_columns`].
-    Selected { column: usize, kind: PartialKind },
-}
-
-impl ReadMode {
-    /// Returns the mode that matches how InfluxDB reads for the call.
-    fn for_call(plan: &Plan, node: &CallNode) -> Self {
-        match node {
-            CallNode::Transform { input: CallInput::Call(inner), .. }
-            | CallNode::HoltWinters { input: CallInput::Call(inner), .. } => {
-                Self::for_call(plan, &inner.node)
-            }
-            CallNode::Transform { input: CallInput::Column(column), .. } => Self::ordered(plan, *column),
-            CallNode::Reduce {
-                function,
-                input: CallInput::Column(column),
-                windows,
-                uses_window_time: at_window,
-                group_by: per,
-                ..
-            } => match function {
-                Reduce::First | Reduce::Last if windows.interval.is_none() => {
-                    match Self::ordered(plan, *column) {
-                        Self::Ordered(column) => {
-                            Self::FirstLast { column, descending: *function == Reduce::Last }
-                        }
-                        other => other,
-                    }
-                }
-                Reduce::Mode => Self::ordered(plan, *column),
-                Reduce::Top(_) | Reduce::Bottom(_) if per.is_empty() => Self::ordered(plan, *column),
-                Reduce::Percentile(_) if !at_window || !plan.aux.is_empty() => Self::ordered(plan, *column),
-                _ => Self::Shared,
-            },
-            _ => Self::Shared,
-        }
-    }
-
-    fn ordered(plan: &Plan, column: usize) -> Self {
-        if plan.inputs[column].kind == Type::Tag { Self::Shared } else { Self::Ordered(column) }
-    }
-
-    /// Returns whether rows are read in descending time order.
-    pub fn is_descending(self, plan: &Plan) -> bool {
-        match self {
-            Self::FirstLast { descending, .. } => descending,
-            _ => !plan.ascending,
-        }
-    }
-
-    /// Restricts `scan` to the columns and rows that this mode needs. Returns `None` if there is nothing to
-    /// read.
-    pub fn narrowed<'a>(self, plan: &Plan, scan: &'a MeasurementScan) -> Option<Cow<'a, MeasurementScan>> {
-        let (Self::Ordered(driver) | Self::FirstLast { column: driver, .. }) = self else {
-            return Some(Cow::Borrowed(scan));
-        };
-        let ScanColumn::Field { name, .. } = &scan.columns[scan.positions[driver]?] else { return None };
-        let mut narrowed = scan.clone();
-        narrowed.columns.clear();
-        let is_read = |input: usize| input == driver || plan.aux.contains(&input);
-        for (input, position) in narrowed.positions.iter_mut().enumerate() {
-            *position = position.filter(|_| is_read(input)).map(|at| {
-                narrowed.columns.push(scan.columns[at].clone());
-                narrowed.columns.len() - 1
-            });
-        }
-        if !plan.aux.is_empty() {
-            // `field = field` is true exactly when the field is present.
-            let field = || Box::new(ScanExpr::Field(name.clone()));
-            let is_present = ScanExpr::Binary { op: BinaryOp::Equal, left: field(), right: field() };
-            narrowed.rows = Some(match narrowed.rows.take() {
-                None => is_present,
-                Some(rows) => {
-                    ScanExpr::Binary { op: BinaryOp::And, left: Box::new(rows), right: Box::new(is_present) }
-                }
-            });
-        }
-        Some(Cow::Owned(narrowed))
-    }
-
-    /// Returns the order for rows with equal timestamps, or `None` if it need not be reproduced.
-    pub async fn tie_order<D: DataSource>(
-        self,
-        source: &D,
-        scan: &MeasurementScan,
-        plan: &Plan,
-        budget_bytes: u64,
-    ) -> Result<Option<TieOrder>> {
-        if matches!(self, Self::Selected { .. }) {
-            return Ok(None);
-        }
-        if self == Self::Shared
-            && (!plan.calls.is_empty()
-                || series_overlap(source, scan, plan, budget_bytes).await? != SeriesOverlap::Some)
-        {
-            return Ok(None);
-        }
-        let time = time_range(plan.read_range.0, plan.read_range.1);
-        Ok(Some(TieOrder {
-            tie_columns: plan.aux[..plan.own_aux].iter().map_while(|at| scan.positions[*at]).collect(),
-            ranges: source.group_ranges(&scan.measurement.policy, time),
-            descending: self.is_descending(plan),
-            is_first_last: matches!(self, Self::FirstLast { .. }),
-        }))
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub enum SeriesOverlap {
-    /// Every tag set has at most one series.
-    None,
-    Some,
-    /// There are too many series to reproduce InfluxDB's order.
-    TooMany,
-}
-
-/// Determines whether several series share a tag set, and so may have rows with equal timestamps.
-pub async fn series_overlap<D: DataSource>(
-    source: &D,
-    scan: &MeasurementScan,
-    plan: &Plan,
-    budget_bytes: u64,
-) -> Result<SeriesOverlap> {
-    let grouped =
-        |tag: &Vec<u8>| plan.dimensions.iter().any(|dimension| dimension.as_bytes() == tag.as_slice());
-    if scan.measurement.schema.tag_keys.iter().all(grouped) {
-        return Ok(SeriesOverlap::None);
-    }
-    let time = time_range(plan.read_range.0, plan.read_range.1);
-    let keys = series_keys(source, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
-    Ok(if keys.len() as u64 > TIED_SERIES_MAX {
-        SeriesOverlap::TooMany
-    } else if shares_a_tag_set(&keys, &plan.dimensions) {
-        SeriesOverlap::Some
-    } else {
-        SeriesOverlap::None
-    })
-}
-
-/// Returns whether any two series belong to the same tag set.
-fn shares_a_tag_set(keys: &[Vec<u8>], dimensions: &[String]) -> bool {
-    let mut seen = HashSet::with_capacity(keys.len());
-    let dimensions = TagNames::new(dimensions.iter().map(String::as_bytes));
-    !keys.iter().all(|key| seen.insert(dimensions.values(key)))
-}
 
 /// The input streams of one SELECT, merged series by series.
 pub struct CallStreams<'a, D: DataSource> {
@@ -300,19 +125,5 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             }
         }
         Ok(may_tie)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn detects_series_that_share_a_tag_set() {
-        let keys = |texts: &[&str]| texts.iter().map(|text| text.as_bytes().to_vec()).collect::<Vec<_>>();
-        let by_host = ["host".to_owned()];
-        assert!(!super::shares_a_tag_set(&keys(&["m,dc=x,host=a", "m,dc=x,host=b", "m,dc=x"]), &by_host));
-        assert!(super::shares_a_tag_set(&keys(&["m,dc=x,host=a", "m,dc=y,host=a"]), &by_host));
-        assert!(super::shares_a_tag_set(&keys(&["m,dc=x", "m,dc=y"]), &by_host));
-        assert!(!super::shares_a_tag_set(&keys(&["m,host=a"]), &[]));
-        assert!(super::shares_a_tag_set(&keys(&["m,host=a", "m,host=b"]), &[]));
     }
 }

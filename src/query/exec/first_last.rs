@@ -1,16 +1,16 @@
 //! Resolves ties between series for `first` and `last` without an interval, when the cores aggregate.
 //!
 //! The cores prefer the larger value among all tied rows. InfluxDB builds a heap of each series' first row
-//! and prefers the larger value among the top two only (see [`super::call_streams`]). The first rows are read only
-//! if the cores report a tie.
+//! and prefers the larger value among the top two only (see [`super::read_mode`]). The first rows are
+//! read only if the cores report a tie.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanGroup};
 
-use super::call_streams::{ReadMode, SeriesOverlap, series_overlap};
 use super::merge::MergedChunk;
-use super::sources::open;
+use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
+use super::scan::open;
 use crate::control::Control;
 use crate::error::Result;
 use crate::plan::{MeasurementScan, Plan};

@@ -16,9 +16,9 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::Fill;
 
+use super::project::project;
 use crate::control::Control;
 use crate::error::{QueryError, Result};
-use crate::exec::project;
 use crate::functions::fill::{fill_value_or_zero, interpolate};
 use crate::plan::{CallNode, Plan};
 use crate::rows::{self, RowBatch, SeriesId};

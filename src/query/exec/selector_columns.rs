@@ -11,8 +11,8 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanRequest};
 
-use super::call_streams::ReadMode;
 use super::merge::{MergedChunk, MergedScan};
+use super::read_mode::ReadMode;
 use super::series_limit::{TagSetSelection, TagSets};
 use crate::control::Control;
 use crate::error::Result;

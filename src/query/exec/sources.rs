@@ -11,18 +11,17 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::filter::selected_rows;
-use tidemark_engine::scan::request::{PartialCall, PartialColumn, ScanGroup, ScanOutput, ScanRequest};
+use tidemark_engine::scan::request::{PartialColumn, ScanGroup};
 use tidemark_influxql::ast::Fill;
 
-use super::call_streams::ReadMode;
 use super::first_last::FirstLastResolver;
 use super::merge::{MergedChunk, MergedScan};
-use super::series_limit::{self, RowCap};
-use super::{go_heap, selector_columns};
+use super::read_mode::ReadMode;
+use super::scan::open;
+use super::series_limit::RowCap;
+use super::{SelectStream, go_heap};
 use crate::control::Control;
 use crate::error::Result;
-use crate::exec::SelectStream;
-use crate::plan::rewrite::time_range;
 use crate::plan::types::Type;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource, SubqueryRead};
 use crate::rows::{self, RowBatch, SeriesId};
@@ -428,78 +427,6 @@ impl LimitPrefix {
             values >= self.windows_min
         })
     }
-}
-
-/// Starts the scan of a measurement.
-pub async fn open<D: DataSource>(
-    scan: &MeasurementScan,
-    plan: &Plan,
-    source: &D,
-    control: &Control,
-    read: (i64, i64),
-    mode: ReadMode,
-) -> Result<MergedScan<D::Stream>> {
-    let limits = control.limits();
-    let tie_order = mode.tie_order(source, scan, plan, limits.budget_bytes).await?;
-    let descending = mode.is_descending(plan);
-    let output = match plan.partials.as_ref().filter(|_| mode == ReadMode::Shared) {
-        Some(calls) => ScanOutput::Partials {
-            window: plan.windows.fixed_window(),
-            // Translate input indexes to scan column positions.
-            calls: calls
-                .calls
-                .iter()
-                .map(|call| PartialCall {
-                    column: scan.positions[call.column].unwrap_or(call.column),
-                    kind: call.kind,
-                })
-                .collect(),
-        },
-        None => ScanOutput::Rows {
-            lookahead: tie_order.is_some(),
-            limit: match mode {
-                ReadMode::FirstLast { .. } => 1,
-                _ if plan.calls.is_empty() && plan.limit > 0 => plan.limit.saturating_add(plan.offset),
-                _ => 0,
-            },
-        },
-    };
-    let request = ScanRequest {
-        shards: Vec::new(),
-        measurement: scan.measurement.schema.measurement.clone(),
-        time: time_range(read.0, read.1),
-        series: scan.series.clone(),
-        rows: scan.rows.clone(),
-        columns: scan.columns.clone(),
-        dimensions: plan.dimensions.iter().map(|name| name.clone().into_bytes()).collect(),
-        descending,
-        output,
-        budget_bytes: limits.budget_bytes,
-        series_max: limits.series_max,
-    };
-    series_limit::check_series(source, scan, plan, &limits).await?;
-    let kinds = plan.partials.iter().flat_map(|partials| &partials.calls).map(|call| call.kind).collect();
-    let with_tie_order = |merged: MergedScan<D::Stream>| match tie_order {
-        Some(order) => merged.with_ties(order),
-        None => merged,
-    };
-    let parts = if let ReadMode::Selected { column, kind } = mode {
-        selector_columns::split_request(source, scan, plan, control, &request, (column, kind)).await?
-    } else if plan.slimit == 0 && plan.soffset == 0 {
-        let streams = source.scan(&scan.measurement.policy, &request).await?;
-        return Ok(with_tie_order(MergedScan::new(streams, descending, kinds)));
-    } else {
-        let chosen = series_limit::select_tag_sets(source, scan, plan, limits.budget_bytes).await?;
-        chosen.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
-    };
-    let mut streams = Vec::new();
-    for (request, tag_sets) in parts {
-        for stream in source.scan(&scan.measurement.policy, &request).await? {
-            streams.push((stream, tag_sets.clone()));
-        }
-    }
-    let single_window_start = plan.windows.interval.is_none().then_some(plan.read_range.0);
-    Ok(with_tie_order(MergedScan::limited(streams, descending, kinds, single_window_start)))
 }
 
 fn series_of(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {

@@ -19,7 +19,8 @@ use tidemark_engine::model::{Column, TimeRange};
 use tidemark_engine::scan::gather::{RowRef, gather};
 use tidemark_engine::scan::request::ScanChunk;
 
-use super::{go_heap, rows};
+use super::go_heap;
+use crate::rows;
 
 /// Maximum number of series for which InfluxDB's order is reproduced. Beyond it, buffering a row per series
 /// is not worth the cost, and ties are ordered by series key.

@@ -3,9 +3,10 @@
 use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::{Call, Expr, Fill};
 
-use super::Planner;
 use super::inputs::Inputs;
+use super::planner::Planner;
 use super::rewrite::ResolvedSource;
+use super::tree::{CallInput, CallNode, CallPlan};
 use super::types::{Type, type_of};
 use crate::error::{QueryError, Result};
 use crate::functions::holt_winters::HoltWinters;
@@ -13,46 +14,6 @@ use crate::functions::reduce::Reduce;
 use crate::functions::technical::{Technical, Warmup};
 use crate::functions::transform::Transform;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
-
-/// One call of the select list.
-#[derive(Debug)]
-pub struct CallPlan {
-    pub node: CallNode,
-    /// The result type.
-    pub output: FieldType,
-}
-
-#[derive(Debug)]
-pub enum CallNode {
-    Reduce {
-        function: Reduce,
-        input: CallInput,
-        windows: Windows,
-        /// Whether each result is stamped with the start of its window.
-        uses_window_time: bool,
-        /// `None` omits empty windows.
-        fill: Option<Fill>,
-        /// For `top` and `bottom` with tag arguments, the inputs to group by. Only the best point of each
-        /// group is a candidate.
-        group_by: Vec<usize>,
-    },
-    Transform {
-        transform: Transform,
-        input: CallInput,
-        windows: Windows,
-    },
-    HoltWinters {
-        params: HoltWinters,
-        input: CallInput,
-    },
-}
-
-#[derive(Debug)]
-pub enum CallInput {
-    /// An index into [`super::Plan::inputs`].
-    Column(usize),
-    Call(Box<CallPlan>),
-}
 
 impl Planner<'_> {
     /// Plans a call and its nested calls. Returns `None` if the call has no input.

@@ -4,9 +4,9 @@ use hashbrown::{HashMap, HashSet};
 use tidemark_engine::scan::request::{PartialCall, PartialKind};
 
 use super::inputs::Input;
+use super::tree::{CallInput, CallNode, CallPlan, PlannedSource};
 use super::types::Type;
 use crate::functions::reduce::Reduce;
-use crate::plan::{CallInput, CallNode, CallPlan, PlannedSource};
 use crate::window::Windows;
 
 /// The distinct partial aggregates that the cores compute.

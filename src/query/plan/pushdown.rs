@@ -10,7 +10,7 @@
 
 use tidemark_influxql::ast::Fill;
 
-use super::{CallInput, CallNode, Plan, PlannedSource};
+use super::tree::{CallInput, CallNode, Plan, PlannedSource, Prefix};
 use crate::functions::reduce::Reduce;
 use crate::window::{MAX_TIME, MIN_TIME};
 
@@ -21,14 +21,6 @@ const SPARE_ROWS: u64 = 128 << 10;
 const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
 /// A prefix is capped at the window limit divided by this value, because its rows are copied.
 const PREFIX_DIVISOR: u64 = 8;
-
-/// The part of each series that a subquery produces in place of a fill that is too large.
-#[derive(Debug, Clone, Copy)]
-pub struct Prefix {
-    pub rows: u64,
-    /// The number of windows in the complete fill.
-    pub windows: u64,
-}
 
 /// Bounds the subqueries of `plan` at every depth. `windows_max` is the most windows that a fill may have.
 pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {

@@ -1,0 +1,74 @@
+//! The request parameters that determine how a response is encoded.
+
+/// The format of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    Json { pretty: bool },
+    Csv,
+    MessagePack,
+}
+
+impl Format {
+    /// Returns the first supported format in an `Accept` header, or JSON if there is none.
+    pub fn from_accept(accept: &str) -> Self {
+        for item in accept.split(',') {
+            match item.split(';').next().unwrap_or_default().trim() {
+                "application/json" | "*/*" | "application/*" => return Self::Json { pretty: false },
+                "application/csv" | "text/csv" | "text/*" => return Self::Csv,
+                "application/x-msgpack" => return Self::MessagePack,
+                _ => {}
+            }
+        }
+        Self::Json { pretty: false }
+    }
+
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Self::Json { .. } => "application/json",
+            Self::Csv => "text/csv",
+            Self::MessagePack => "application/x-msgpack",
+        }
+    }
+}
+
+/// The unit of timestamps. Without an epoch, they are RFC 3339 strings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Epoch {
+    /// The unit in nanoseconds.
+    pub unit: i64,
+}
+
+impl Epoch {
+    /// Parses the `epoch` parameter. An unknown value means nanoseconds, and an empty one returns `None`.
+    pub fn from_parameter(epoch: &str) -> Option<Self> {
+        let unit = match epoch {
+            "" => return None,
+            "u" | "us" | "µ" | "µs" => 1_000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
+            _ => 1,
+        };
+        Some(Self { unit })
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Options {
+    pub format: Format,
+    pub epoch: Option<Epoch>,
+    /// Rows per chunk, or `None` if the response is not chunked.
+    pub chunk_size: Option<usize>,
+    /// Maximum rows in an unchunked response, or 0 for no limit.
+    pub row_max: usize,
+    /// Enables spreadsheet mode. See [`super::csv`].
+    pub is_for_spreadsheet: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let format = Format::Json { pretty: false };
+        Self { format, epoch: None, chunk_size: None, row_max: 0, is_for_spreadsheet: false }
+    }
+}

@@ -1,0 +1,67 @@
+//! Computes the output columns of a SELECT.
+
+use tidemark_engine::model::{Column, ColumnData, FieldType};
+
+use crate::plan::{Output, Plan};
+use crate::rows;
+
+/// Returns a string column with nulls replaced by empty strings.
+fn nulls_to_empty_strings(column: &Column) -> Column {
+    let mut out = Column::empty(FieldType::String);
+    if let ColumnData::String(values) = &mut out.data {
+        (0..column.len()).for_each(|row| values.push(rows::text(column, row).unwrap_or_default()));
+    }
+    out
+}
+
+/// Builds the output columns from the calls' results and the auxiliary columns. `tag(dimension, row)` returns
+/// a tag value.
+pub fn project<'a>(
+    plan: &Plan,
+    tag: &dyn Fn(usize, usize) -> &'a [u8],
+    times: &[i64],
+    columns: Vec<Column>,
+) -> Vec<Column> {
+    let calls = plan.calls.len();
+    let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
+    for (output, slot) in plan.outputs.iter().zip(&mut outputs) {
+        *slot = match output {
+            Output::Computed(expr) => Some(expr.evaluate(times, &columns)),
+            Output::Dimension(at) => {
+                let mut column = Column::empty(FieldType::String);
+                if let ColumnData::String(values) = &mut column.data {
+                    (0..times.len()).for_each(|row| values.push(tag(*at, row)));
+                }
+                Some(column)
+            }
+            Output::Tag(at) => Some(nulls_to_empty_strings(&columns[calls + *at])),
+            Output::Absent => Some(rows::absent(None, times.len())),
+            Output::Call(_) | Output::Aux(_) => None,
+        };
+    }
+    // Move each column on its last use, and clone it for earlier uses.
+    let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
+    let position = |output: &Output| match output {
+        Output::Call(at) => Some(*at),
+        Output::Aux(at) => Some(calls + *at),
+        _ => None,
+    };
+    let mut uses = vec![0u32; columns.len()];
+    for from in plan.outputs.iter().filter_map(position) {
+        uses.get_mut(from).into_iter().for_each(|uses| *uses += 1);
+    }
+    for at in 0..plan.outputs.len() {
+        let Some(from) = position(&plan.outputs[at]) else { continue };
+        let left = uses.get_mut(from).map_or(0, |uses| {
+            *uses -= 1;
+            *uses
+        });
+        let column = if left > 0 {
+            columns.get(from).cloned().flatten()
+        } else {
+            columns.get_mut(from).and_then(Option::take)
+        };
+        outputs[at] = Some(column.unwrap_or_else(|| rows::absent(None, times.len())));
+    }
+    outputs.into_iter().flatten().collect()
+}

@@ -1,0 +1,398 @@
+//! [`SelectStream`], which evaluates the calls of each series, applies fill and limits, and emits chunks.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use futures_lite::future::or;
+use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_influxql::ast::Fill;
+
+use super::call_streams::CallStreams;
+use super::calls::{CallState, EarlyTermination, join};
+use super::project::project;
+use super::regroup::{self, Regrouper};
+use super::sources::InputBatch;
+use crate::control::{Control, FILLED_BYTES, Limits};
+use crate::error::{QueryError, Result};
+use crate::functions::fill;
+use crate::plan::{CallInput, CallNode, CallPlan, Plan};
+use crate::rows::{self, RowBatch, SeriesId};
+use crate::source::DataSource;
+
+/// Maximum rows and approximate maximum cells per result chunk, the unit of encoding and sending.
+const CHUNK_ROWS: usize = 8192;
+const CHUNK_CELLS: usize = 64 << 10;
+/// Estimated cost of emitting one cell, in nanoseconds.
+const CELL_NS: u64 = 10;
+/// Estimated cost of one row in one call, in nanoseconds.
+const CALL_NS: u64 = 20;
+/// Estimated fixed cost per call and series, in nanoseconds.
+const CALL_SETUP_NS: u64 = 200;
+
+/// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
+pub struct SelectStream<'a, D: DataSource> {
+    plan: &'a Plan,
+    control: Control,
+    seed: u64,
+    streams: CallStreams<'a, D>,
+    group: Option<SeriesState<'a>>,
+    ready: VecDeque<RowBatch>,
+    regrouper: Regrouper,
+    /// Early termination state per call; see [`CallState::first_outside`] and [`CallState::finish`].
+    terminations: Vec<EarlyTermination>,
+    ended: bool,
+}
+
+/// The state of the current series.
+struct SeriesState<'a> {
+    series: Rc<SeriesId>,
+    skipped: bool,
+    calls: Vec<CallState<'a>>,
+    tracked_bytes: i64,
+    offset_left: u64,
+    /// Rows still allowed by LIMIT, or `None` if there is no limit.
+    limit_left: Option<u64>,
+    /// The last value of each raw field, for `fill(previous)`.
+    previous: Vec<Option<Value>>,
+}
+
+impl<'a, D: DataSource> SelectStream<'a, D> {
+    pub fn new(plan: &'a Plan, source: &'a D, control: Control, seed: u64) -> Self {
+        let streams = CallStreams::new(plan, source, &control, seed);
+        Self {
+            plan,
+            control,
+            seed,
+            streams,
+            group: None,
+            ready: VecDeque::new(),
+            regrouper: Regrouper::default(),
+            terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
+            ended: false,
+        }
+    }
+
+    /// Returns the next batch. Its columns are the plan's outputs and its tags are the outer dimensions. No
+    /// rows follow an error.
+    pub fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+        Box::pin(async move {
+            let control = self.control.clone();
+            let next = or(self.find_next(), async { Err(control.canceled().await) }).await;
+            if next.is_err() {
+                // Dropping thousands of open scans at once would stall the core.
+                let _cleanup = control.begin_cleanup();
+                self.streams.close().await;
+            }
+            next
+        })
+    }
+
+    async fn find_next(&mut self) -> Result<Option<RowBatch>> {
+        loop {
+            if let Some(batch) = self.ready.pop_front() {
+                return Ok(Some(batch));
+            }
+            if self.ended {
+                return Ok(None);
+            }
+            self.control.check()?;
+            match self.streams.next().await? {
+                Some((calls, batch)) => {
+                    self.process_batch(&calls, batch).await?;
+                    self.skip_beyond_limit();
+                }
+                None => {
+                    self.finish_group().await?;
+                    self.flush_regrouped().await?;
+                    self.ended = true;
+                }
+            }
+        }
+    }
+
+    /// Processes a batch for the calls listed in `call_indexes`.
+    async fn process_batch(&mut self, call_indexes: &[usize], batch: InputBatch) -> Result<()> {
+        if self.group.as_ref().is_none_or(|group| group.series != *batch.series()) {
+            self.finish_group().await?;
+            self.begin_group(batch.series().clone())?;
+            self.control.charge(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
+        }
+        let Some(group) = &mut self.group else { return Ok(()) };
+        if group.skipped {
+            return Ok(());
+        }
+        let plan = self.plan;
+        match batch {
+            InputBatch::Partials { windows, partials, .. } => {
+                self.control.count_points(windows.len() as u64)?;
+                if let Some(calls) = &plan.partials {
+                    for &at in call_indexes {
+                        group.calls[at].push_partials(calls, &windows, &partials);
+                        self.control.charge(CALL_SETUP_NS + CALL_NS * windows.len() as u64).await?;
+                    }
+                }
+            }
+            InputBatch::Truncated { windows, .. } => {
+                let limits = self.control.limits();
+                let max = limits.windows_max();
+                return Err(window_limit_error(
+                    QueryError::BucketsMax { wanted: windows, max },
+                    max,
+                    &limits,
+                ));
+            }
+            InputBatch::Rows(batch) => {
+                self.control.count_points(batch.times.len() as u64)?;
+                if plan.calls.is_empty() {
+                    return self.emit_raw(batch).await;
+                }
+                self.control.charge(CALL_NS * (batch.times.len() * call_indexes.len()) as u64).await?;
+                for &at in call_indexes {
+                    let (call, termination) = (&mut group.calls[at], &mut self.terminations[at]);
+                    if termination.is_ended || call.has_results(plan.rows_needed()) {
+                        continue;
+                    }
+                    match call.first_outside(plan, &batch.times, &batch.columns) {
+                        None => call.push(plan, &batch.times, &batch.columns, &plan.aux),
+                        Some(row) => {
+                            // A subquery's window may begin before the time range. InfluxDB ends the call's
+                            // output there.
+                            termination.is_ended = true;
+                            let mut before = batch.clone();
+                            before.slice(0..row);
+                            call.push(plan, &before.times, &before.columns, &plan.aux);
+                        }
+                    }
+                }
+                let used_bytes: u64 = group.calls.iter().map(CallState::bytes).sum();
+                let change = used_bytes as i64 - group.tracked_bytes;
+                group.tracked_bytes = used_bytes as i64;
+                self.control.track_memory(change)?;
+                if let [call] = group.calls.as_mut_slice()
+                    && let Some(points) = call.take_ready()
+                {
+                    return match plan.is_regrouped() {
+                        true => self.emit_unlimited(points.times, vec![points.values]).await,
+                        false => self.emit(points.times, vec![points.values]).await,
+                    };
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Skips the remaining rows of the current series once its LIMIT is reached.
+    fn skip_beyond_limit(&mut self) {
+        let Some(group) = self.group.as_mut().filter(|group| !group.skipped) else { return };
+        let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_needed());
+        if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
+            group.skipped = true;
+            // Without GROUP BY tags the measurement has only one series, so the scan can stop.
+            if self.plan.dimensions.is_empty() && self.streams.can_skip_source() {
+                self.streams.skip_source();
+            }
+        }
+    }
+
+    fn begin_group(&mut self, series: Rc<SeriesId>) -> Result<()> {
+        let plan = self.plan;
+        let aux_types: Vec<FieldType> = plan
+            .aux
+            .iter()
+            .map(|at| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float))
+            .collect();
+        let calls = plan.calls.iter().map(|call| CallState::new(call, plan, &aux_types, self.seed)).collect();
+        self.group = Some(SeriesState {
+            series,
+            skipped: false,
+            calls,
+            tracked_bytes: 0,
+            offset_left: plan.offset,
+            limit_left: (plan.limit > 0).then_some(plan.limit),
+            previous: vec![None; plan.aux.len()],
+        });
+        Ok(())
+    }
+
+    /// Fills and emits the rows of a query that has no calls.
+    async fn emit_raw(&mut self, batch: RowBatch) -> Result<()> {
+        let plan = self.plan;
+        let RowBatch { times, columns, .. } = batch;
+        let mut inputs: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
+        let mut aux_columns: Vec<Column> = plan
+            .aux
+            .iter()
+            .map(|at| inputs[*at].take().unwrap_or_else(|| rows::absent(None, times.len())))
+            .collect();
+        match plan.fill {
+            Fill::Integer(_) | Fill::Number(_) => {
+                aux_columns =
+                    aux_columns.into_iter().map(|column| fill::fill_absent(column, plan.fill)).collect();
+            }
+            Fill::Previous => {
+                if let Some(group) = &mut self.group {
+                    for (column, previous) in
+                        aux_columns.iter_mut().zip(&mut group.previous).take(plan.own_aux)
+                    {
+                        *column = carry_forward(column, previous);
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.emit(times, aux_columns).await
+    }
+
+    async fn finish_group(&mut self) -> Result<()> {
+        let Some(group) = &mut self.group else { return Ok(()) };
+        let calls = std::mem::take(&mut group.calls);
+        let tracked_bytes = std::mem::take(&mut group.tracked_bytes);
+        if calls.is_empty() {
+            self.group = None;
+            return Ok(());
+        }
+        let limits = self.control.limits();
+        let windows_max = limits.windows_max();
+        let apply_fill = regroup::pending_fill(self.plan).is_none();
+        let rows_wanted = self.plan.rows_needed();
+        let mut finished = Vec::with_capacity(calls.len());
+        for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
+            let result = call.finish(apply_fill, rows_wanted, windows_max, termination, &self.control).await;
+            finished.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
+            self.control.charge(CALL_SETUP_NS).await?;
+        }
+        self.control.track_memory(-tracked_bytes)?;
+        // OFFSET and LIMIT apply to each call's rows before the join adds nulls. A streamed call continues
+        // its running count instead, and regrouped series are limited after they are combined.
+        let is_streamed = matches!(
+            self.plan.calls.as_slice(),
+            [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]
+        );
+        if !is_streamed && !self.plan.is_regrouped() {
+            for points in &mut finished {
+                points.retain_range(regroup::limit_range(self.plan, points.times.len()));
+            }
+        }
+        let mut aux = Vec::new();
+        if finished.len() == 1 && !self.plan.aux.is_empty() {
+            aux = std::mem::take(&mut finished[0].aux);
+            if aux.len() < self.plan.aux.len() {
+                aux = self.plan.aux.iter().map(|_| rows::absent(None, finished[0].times.len())).collect();
+            }
+            aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
+        }
+        let (times, mut columns) =
+            join(finished, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.control)
+                .await?;
+        columns.extend(aux);
+        if self.plan.fill == Fill::Previous {
+            columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();
+        }
+        if is_streamed && !self.plan.is_regrouped() {
+            self.emit(times, columns).await?;
+        } else {
+            self.emit_unlimited(times, columns).await?;
+        }
+        self.group = None;
+        Ok(())
+    }
+
+    /// Emits rows of the current series, applying OFFSET and LIMIT.
+    async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
+        let Some(group) = &mut self.group else { return Ok(()) };
+        let skip = (times.len() as u64).min(group.offset_left) as usize;
+        group.offset_left -= skip as u64;
+        let count = match group.limit_left {
+            None => times.len() - skip,
+            Some(left) => (times.len() - skip).min(usize::try_from(left).unwrap_or(usize::MAX)),
+        };
+        if let Some(left) = &mut group.limit_left {
+            *left -= count as u64;
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        if count < times.len() {
+            self.control.charge(CELL_NS * columns.len() as u64).await?;
+            times = times[skip..skip + count].to_vec();
+            columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
+        }
+        self.emit_unlimited(times, columns).await
+    }
+
+    /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
+    /// applied here.
+    async fn emit_unlimited(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
+        let Some(series) = self.group.as_ref().map(|group| group.series.clone()) else { return Ok(()) };
+        if times.is_empty() {
+            return Ok(());
+        }
+        if self.plan.is_regrouped() {
+            if !self.regrouper.continues(self.plan, &series) {
+                self.flush_regrouped().await?;
+            }
+            let bytes = self.regrouper.push(&series, times, columns);
+            return self.control.track_memory(bytes as i64);
+        }
+        let chunk_rows = (CHUNK_CELLS / (self.plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS);
+        if times.len() <= chunk_rows {
+            return self.queue_chunk(&series, times, columns).await;
+        }
+        for start in (0..times.len()).step_by(chunk_rows) {
+            let rows = start..(start + chunk_rows).min(times.len());
+            let chunk = columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
+            self.queue_chunk(&series, times[rows].to_vec(), chunk).await?;
+        }
+        Ok(())
+    }
+
+    /// Projects the calls' results to output columns and queues them as one chunk.
+    async fn queue_chunk(
+        &mut self,
+        series: &Rc<SeriesId>,
+        times: Vec<i64>,
+        columns: Vec<Column>,
+    ) -> Result<()> {
+        self.control.charge(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
+        let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
+        let columns = project(self.plan, &tag, &times, columns);
+        self.ready.push_back(RowBatch { series: series.clone(), times, columns });
+        Ok(())
+    }
+
+    /// Queues the outer series that was combined from its inner series.
+    async fn flush_regrouped(&mut self) -> Result<()> {
+        let regrouper = std::mem::take(&mut self.regrouper);
+        let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);
+        self.control.track_memory(sort_bytes)?;
+        let limits = self.control.limits();
+        let rows_max = limits.windows_max();
+        let finished = regrouper.finish(self.plan, rows_max, &self.control).await;
+        self.control.track_memory(-buffered_bytes - sort_bytes)?;
+        self.ready.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
+        Ok(())
+    }
+}
+
+/// Converts a bucket limit error to a memory error if the memory budget determined the limit.
+fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
+    match error {
+        QueryError::BucketsMax { wanted, max } if max == windows_max && max != limits.buckets_max => {
+            QueryError::Memory { wanted: wanted.saturating_mul(FILLED_BYTES), max: limits.budget_bytes }
+        }
+        other => other,
+    }
+}
+
+fn carry_forward(column: &Column, previous: &mut Option<Value>) -> Column {
+    let mut out = Column::empty(column.field_type());
+    for row in 0..column.len() {
+        if let Some(value) = column.get(row) {
+            *previous = Some(value);
+        }
+        out.push(previous.as_ref());
+    }
+    out
+}

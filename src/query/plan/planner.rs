@@ -1,0 +1,431 @@
+//! Builds the [`Plan`] of a resolved SELECT and of its subqueries.
+
+use std::borrow::Cow;
+
+use hashbrown::HashMap;
+use tidemark_engine::model::{FieldType, TagFilter, Value};
+use tidemark_engine::scan::filter::Division;
+use tidemark_engine::scan::request::ScanColumn;
+use tidemark_influxql::ast::{DataType, Expr, Field, Fill, VarRef};
+
+use super::calls::widen_read_range;
+use super::columns::{column_names, expr_text, field_name, output_fields};
+use super::eval::ColumnExpr;
+use super::inputs::{Input, Inputs};
+use super::partials::Partials;
+use super::placeholders::with_placeholders;
+use super::pushdown::push_down_limit;
+use super::rewrite::{
+    Resolved, ResolvedMeasurement, ResolvedSource, collect_calls, collect_refs, type_in_schema,
+    type_in_sources,
+};
+use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubqueryRead};
+use super::types::{Type, is_selector};
+use super::where_clause::{split_condition, with_field_types};
+use crate::control::Control;
+use crate::error::Result;
+use crate::functions::fill::fill_value;
+use crate::window::Windows;
+
+/// Builds the plan for a top-level SELECT.
+pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
+    let mut dimensions = resolved.dimensions.clone();
+    dimensions.sort();
+    dimensions.dedup();
+    let count = dimensions.len();
+    let mut plan =
+        Planner { resolved, final_dimensions: count, control }.plan(dimensions, count, &[]).await?;
+    push_down_limit(&mut plan, control.limits().windows_max());
+    Ok(plan)
+}
+
+/// The approximate cost of one planning step per field, in nanoseconds. A wildcard can expand to thousands of
+/// fields.
+const FIELD_NS: u64 = 300;
+
+pub(super) struct Planner<'a> {
+    pub(super) resolved: &'a Resolved,
+    final_dimensions: usize,
+    control: &'a Control,
+}
+
+impl Planner<'_> {
+    /// Charges one planning step over `fields` fields to the yield budget.
+    async fn charge(&self, fields: usize) -> Result<()> {
+        self.control.charge(FIELD_NS * fields as u64).await
+    }
+
+    /// Plans one SELECT. `outer_tags` lists the tags that the outer query reads; they are output after the
+    /// fields.
+    async fn plan(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimensions: usize,
+        outer_tags: &[String],
+    ) -> Result<Plan> {
+        let resolved = self.resolved;
+        let compiled = &resolved.compiled;
+        for field in &resolved.fields {
+            // Type errors in the select list are reported even if no data matches.
+            resolved.type_of(&field.expr)?;
+            self.charge(1).await?;
+        }
+        let mut statement = compiled.statement.clone();
+        statement.fields.clone_from(&resolved.fields);
+        let fields = output_fields(&statement);
+        self.charge(2 * fields.len()).await?;
+        let names = column_names(&fields, None);
+        self.charge(fields.len()).await?;
+        let windows = Windows {
+            interval: compiled.interval,
+            zone: compiled.zone,
+            start: compiled.start,
+            end: compiled.end,
+        };
+
+        let mut found_calls: Vec<&Expr> = Vec::new();
+        let mut refs: Vec<&VarRef> = Vec::new();
+        for field in &fields {
+            collect_calls(&field.expr, &mut found_calls);
+            collect_refs(&field.expr, &mut refs);
+        }
+        let point_tags = self.point_tags(&dimensions);
+        refs.extend(&point_tags);
+        let mut call_exprs: Vec<&Expr> = Vec::new();
+        let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
+        for expr in found_calls {
+            let same_text = calls_by_text.entry(expr_text(expr)).or_default();
+            if !same_text.iter().any(|at| call_exprs[*at] == expr) {
+                same_text.push(call_exprs.len());
+                call_exprs.push(expr);
+            }
+            self.charge(1).await?;
+        }
+        refs.sort();
+        refs.dedup();
+        self.charge(refs.len()).await?;
+        let mut inputs = Inputs::default();
+        // The auxiliary columns are the first inputs, in the same order.
+        for var in &refs {
+            inputs.get_or_insert(&var.name, self.var_type(var));
+            self.charge(1).await?;
+        }
+        let mut aux: Vec<usize> = (0..inputs.list.len()).collect();
+        let own_aux = aux.len();
+        let is_sole_selector =
+            call_exprs.len() == 1 && matches!(call_exprs[0], Expr::Call(call) if is_selector(&call.name));
+        let mut calls = Vec::new();
+        let mut call_positions: Vec<Option<usize>> = Vec::new();
+        for expr in &call_exprs {
+            let Expr::Call(call) = expr else { continue };
+            self.charge(1).await?;
+            if resolved.type_of(expr)? == Type::Unknown {
+                call_positions.push(None);
+                continue;
+            }
+            let planned = self.plan_call(call, windows, is_sole_selector, &mut inputs)?;
+            call_positions.push(planned.is_some().then_some(calls.len()));
+            calls.extend(planned);
+        }
+        let is_null = if call_exprs.is_empty() {
+            !refs.iter().any(|var| self.var_type(var) != Type::Unknown)
+        } else {
+            calls.is_empty()
+        };
+
+        // A nonexistent field has no type, but a numeric fill still gives it a value.
+        let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
+        let slot = |expr: &Expr| -> Option<Option<usize>> {
+            if let Expr::Call(_) = expr
+                && let Some(at) = calls_by_text.get(&expr_text(expr))
+                && let Some(at) = at.iter().find(|at| call_exprs[**at] == expr)
+            {
+                return Some(call_positions[*at]);
+            }
+            if let Expr::VarRef(var) = expr {
+                let kind = self.var_type(var);
+                let at = inputs.get(&var.name, kind).filter(|at| *at < own_aux)?;
+                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + at));
+            }
+            None
+        };
+        let placeholders = self.placeholders(&call_exprs, &call_positions)?;
+        let substituted: Cow<'_, [Field]> = match placeholders.is_empty() {
+            true => Cow::Borrowed(&fields),
+            false => Cow::Owned(fields.iter().map(|field| with_placeholders(field, &placeholders)).collect()),
+        };
+        let mut outputs = Vec::with_capacity(fields.len() + outer_tags.len());
+        for field in substituted.iter() {
+            outputs.push(match slot(field.expr.unparenthesized()) {
+                Some(Some(at)) if at < calls.len() => Output::Call(at),
+                Some(Some(at)) => Output::Aux(at - calls.len()),
+                Some(None) => Output::Absent,
+                None => Output::Computed(Box::new(ColumnExpr::compile(&field.expr, Division::Float, &slot)?)),
+            });
+            self.charge(1).await?;
+        }
+        outputs.extend(point_tags.iter().filter_map(|tag| {
+            let input = inputs.get(&tag.name, Type::Tag)?;
+            aux.iter().position(|at| *at == input).map(Output::Aux)
+        }));
+        for tag in outer_tags {
+            outputs.push(match dimensions.iter().position(|dimension| dimension == tag) {
+                Some(at) => Output::Dimension(at),
+                None if call_exprs.is_empty() => {
+                    let input = inputs.get_or_insert(tag, Type::Tag);
+                    Output::Tag(aux.iter().position(|at| *at == input).unwrap_or_else(|| {
+                        aux.push(input);
+                        aux.len() - 1
+                    }))
+                }
+                None => Output::Absent,
+            });
+        }
+
+        let mut read_range = (compiled.start, compiled.end);
+        for call in &calls {
+            widen_read_range(&call.node, &mut read_range);
+        }
+        let mut sources = Vec::with_capacity(resolved.sources.len());
+        for source in &resolved.sources {
+            match source {
+                ResolvedSource::Measurement(at) => {
+                    if let Some(scan) = self.plan_measurement(at, &inputs.list).await? {
+                        sources.push(PlannedSource::Measurement(Box::new(scan)));
+                    }
+                }
+                ResolvedSource::Subquery(inner) => {
+                    // Boxed, because subqueries nest.
+                    let planned = Box::pin(self.plan_subquery(inner, &inputs.list, &dimensions, read_range));
+                    if let Some(read_range) = planned.await? {
+                        sources.push(PlannedSource::Subquery(Box::new(read_range)));
+                    }
+                }
+            }
+        }
+        self.charge(inputs.list.len() + calls.len()).await?;
+        Ok(Plan {
+            partials: Partials::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
+            inputs: inputs.list,
+            dimensions,
+            outer_dimensions,
+            final_dimensions: self.final_dimensions,
+            sources,
+            calls,
+            aux,
+            own_aux,
+            outputs,
+            names,
+            point_tags: point_tags.into_iter().map(|tag| tag.name.clone()).collect(),
+            windows,
+            fill: compiled.fill,
+            ascending: compiled.ascending,
+            limit: statement.limit,
+            offset: statement.offset,
+            slimit: statement.slimit,
+            soffset: statement.soffset,
+            regrouped_rows_max: u64::MAX,
+            read_range,
+            is_null,
+        })
+    }
+
+    /// Returns the tags named in `top` and `bottom`, which SELECT INTO writes as tags of the new points.
+    /// Fields named there are not written.
+    fn point_tags(&self, dimensions: &[String]) -> Vec<&VarRef> {
+        let mut tags: Vec<&VarRef> = Vec::new();
+        if self.resolved.compiled.statement.target.is_none() {
+            return tags;
+        }
+        for field in &self.resolved.fields {
+            let Expr::Call(call) = &field.expr else { continue };
+            if !matches!(call.name.as_str(), "top" | "bottom") || call.args.len() <= 2 {
+                continue;
+            }
+            for argument in &call.args[1..call.args.len() - 1] {
+                if let Expr::VarRef(var) = argument
+                    && self.var_type(var) == Type::Tag
+                    && !dimensions.contains(&var.name)
+                    && !tags.contains(&var)
+                {
+                    tags.push(var);
+                }
+            }
+        }
+        tags
+    }
+
+    pub(super) fn var_type(&self, var: &VarRef) -> Type {
+        let kind = type_in_sources(&self.resolved.sources, var);
+        // `::field` never means a tag.
+        if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
+    }
+
+    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it. A
+    /// call whose result type is independent of its input, such as `mean(missing)`, is filled like any other.
+    fn placeholders<'e>(
+        &self,
+        calls: &[&'e Expr],
+        positions: &[Option<usize>],
+    ) -> Result<Vec<(&'e Expr, Expr)>> {
+        let mut placeholders = Vec::new();
+        for (expr, _) in calls.iter().zip(positions).filter(|(_, position)| position.is_none()) {
+            let field_type = match self.resolved.type_of(expr)? {
+                Type::Tag => Some(FieldType::Float),
+                other => other.field_type(),
+            };
+            let Some(field_type) = field_type else { continue };
+            let literal = match fill_value(self.resolved.compiled.fill, field_type) {
+                Some(Value::Float(value)) => Expr::Number(value),
+                Some(Value::Integer(value)) => Expr::Integer(value),
+                Some(Value::Unsigned(value)) => Expr::Unsigned(value),
+                _ => continue,
+            };
+            placeholders.push((*expr, literal));
+        }
+        Ok(placeholders)
+    }
+
+    /// Plans the scan of a measurement. Returns `None` if it has none of the requested fields or no series
+    /// can match.
+    async fn plan_measurement(
+        &self,
+        measurement: &ResolvedMeasurement,
+        inputs: &[Input],
+    ) -> Result<Option<MeasurementScan>> {
+        let mut columns = Vec::new();
+        let mut positions = Vec::with_capacity(inputs.len());
+        let mut has_field = false;
+        for input in inputs {
+            let local_type = type_in_schema(&measurement.schema, &input.name);
+            let is_field = measurement
+                .schema
+                .fields
+                .binary_search_by(|(name, _)| name.as_slice().cmp(input.name.as_bytes()))
+                .is_ok();
+            let column = match (input.kind, local_type) {
+                (Type::Unknown, _) => None,
+                (Type::Tag, _) => Some(ScanColumn::Tag { name: input.name.clone().into_bytes() }),
+                (kind, _) if is_field => kind.field_type().map(|as_type| ScanColumn::Field {
+                    name: input.name.clone().into_bytes(),
+                    as_type,
+                    cast: true,
+                }),
+                // The name is a field in another source but not in this one, so it has no value here.
+                _ => None,
+            };
+            has_field |= matches!(column, Some(ScanColumn::Field { .. }));
+            positions.push(column.map(|column| {
+                columns.push(column);
+                columns.len() - 1
+            }));
+            self.charge(1).await?;
+        }
+        if !has_field {
+            return Ok(None);
+        }
+        let (series, rows) = match &self.resolved.compiled.condition {
+            None => (None, None),
+            Some(condition) => {
+                let typed = with_field_types(condition, &self.resolved.sources);
+                self.control.yield_if_due().await?;
+                split_condition(&typed, measurement)?
+            }
+        };
+        if series == Some(TagFilter::Constant(false)) {
+            return Ok(None);
+        }
+        Ok(Some(MeasurementScan { measurement: measurement.clone(), series, rows, columns, positions }))
+    }
+
+    async fn plan_subquery(
+        &self,
+        inner: &Resolved,
+        inputs: &[Input],
+        dimensions: &[String],
+        read_range: (i64, i64),
+    ) -> Result<Option<SubqueryRead>> {
+        // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
+        // OFFSET can ignore its own tags, because the result is the same: all series of an outer tag set, in
+        // time order.
+        let statement = &inner.compiled.statement;
+        let is_ungrouped = inner.compiled.is_raw
+            && (statement.limit, statement.offset) == (0, 0)
+            && inner.sources.iter().all(|source| matches!(source, ResolvedSource::Measurement(_)));
+        let mut inner_dimensions = dimensions.to_vec();
+        let mut inner_only: Vec<String> = inner
+            .dimensions
+            .iter()
+            .filter(|inner_only| !is_ungrouped && !dimensions.contains(inner_only))
+            .cloned()
+            .collect();
+        inner_only.sort();
+        inner_only.dedup();
+        inner_dimensions.extend(inner_only);
+        let mut widened = inner.clone();
+        // If an outer call reads beyond the time range, a subquery that inherited the range must read that
+        // far too.
+        if widened.compiled.start == self.resolved.compiled.start {
+            widened.compiled.start = read_range.0;
+        }
+        if widened.compiled.end == self.resolved.compiled.end {
+            widened.compiled.end = read_range.1;
+        }
+        let fields = {
+            let mut statement = inner.compiled.statement.clone();
+            statement.fields.clone_from(&inner.fields);
+            output_fields(&statement)
+        };
+        let mut outer_tags: Vec<String> = Vec::new();
+        let mut locate = |name: &str| -> Option<usize> {
+            if let Some(at) = fields.iter().position(|field| field_name(field) == name) {
+                return Some(at);
+            }
+            // The name is a GROUP BY tag of either query.
+            if inner.dimensions.iter().chain(dimensions).any(|dimension| dimension == name) {
+                let at = outer_tags.iter().position(|tag| tag == name).unwrap_or_else(|| {
+                    outer_tags.push(name.to_string());
+                    outer_tags.len() - 1
+                });
+                return Some(fields.len() + at);
+            }
+            None
+        };
+        let positions: Vec<Option<usize>> = inputs
+            .iter()
+            .map(|input| if input.kind == Type::Unknown { None } else { locate(&input.name) })
+            .collect();
+        if positions.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        let filter = match &self.resolved.compiled.condition {
+            None => None,
+            Some(condition) => {
+                let mut condition = Expr::clone(condition);
+                let mut located: Vec<(VarRef, usize)> = Vec::new();
+                condition.walk_mut(&mut |expr| {
+                    let Expr::VarRef(var) = expr else { return };
+                    match locate(&var.name) {
+                        Some(at) => located.push((var.clone(), at)),
+                        // A name that the subquery does not return evaluates to the empty string.
+                        None => *expr = Expr::String(String::new()),
+                    }
+                });
+                Some(ColumnExpr::compile(&condition, Division::Integer, &|expr| match expr {
+                    Expr::VarRef(var) => {
+                        located.iter().find(|(candidate, _)| candidate == var).map(|(_, at)| Some(*at))
+                    }
+                    _ => None,
+                })?)
+            }
+        };
+        // SLIMIT and SOFFSET apply where series are read, summed over all enclosing queries.
+        let outer = &self.resolved.compiled.statement;
+        let statement = &mut widened.compiled.statement;
+        statement.slimit = statement.slimit.saturating_add(outer.slimit);
+        statement.soffset = statement.soffset.saturating_add(outer.soffset);
+        let planner = Planner { resolved: &widened, ..*self };
+        let plan = planner.plan(inner_dimensions, dimensions.len(), &outer_tags).await?;
+        Ok(Some(SubqueryRead { plan, filter, positions, prefix: None }))
+    }
+}

@@ -1,0 +1,177 @@
+//! The plan tree, which the planner builds and the executor runs.
+
+use tidemark_engine::model::{FieldType, TagFilter};
+use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
+use tidemark_influxql::ast::Fill;
+
+use super::eval::ColumnExpr;
+use super::inputs::Input;
+use super::partials::Partials;
+use super::rewrite::ResolvedMeasurement;
+use crate::functions::holt_winters::HoltWinters;
+use crate::functions::reduce::Reduce;
+use crate::functions::transform::Transform;
+use crate::window::Windows;
+
+/// The plan of one SELECT.
+#[derive(Debug)]
+pub struct Plan {
+    /// Columns read from the sources, in order.
+    pub inputs: Vec<Input>,
+    /// The GROUP BY tags, starting with those of the outer query.
+    pub dimensions: Vec<String>,
+    /// The number of leading `dimensions` that group the output rows.
+    pub outer_dimensions: usize,
+    /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
+    pub final_dimensions: usize,
+    pub sources: Vec<PlannedSource>,
+    pub calls: Vec<CallPlan>,
+    /// Indexes into `inputs` of the auxiliary columns, which accompany selected points or are returned
+    /// unchanged.
+    pub aux: Vec<usize>,
+    /// The number of `aux` columns that the statement itself names. The rest are tags for the outer query.
+    pub own_aux: usize,
+    pub outputs: Vec<Output>,
+    pub names: Vec<String>,
+    /// For SELECT INTO, the tags of each written point. Their outputs follow the named columns.
+    pub point_tags: Vec<String>,
+    /// The time range and the GROUP BY time() interval.
+    pub windows: Windows,
+    pub fill: Fill,
+    pub ascending: bool,
+    pub limit: u64,
+    pub offset: u64,
+    pub slimit: u64,
+    pub soffset: u64,
+    /// For a regrouped subquery with calls, the most rows that the outer query reads from each of its series.
+    pub regrouped_rows_max: u64,
+    /// The inclusive time range to read. It can exceed the query's range because some calls look back.
+    pub read_range: (i64, i64),
+    /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
+    pub partials: Option<Partials>,
+    /// Whether no selected field has a known type, in which case the result is empty.
+    pub is_null: bool,
+}
+
+#[derive(Debug)]
+pub enum PlannedSource {
+    Measurement(Box<MeasurementScan>),
+    Subquery(Box<SubqueryRead>),
+}
+
+/// The scan of one measurement.
+#[derive(Debug, Clone)]
+pub struct MeasurementScan {
+    pub measurement: ResolvedMeasurement,
+    pub series: Option<TagFilter>,
+    pub rows: Option<ScanExpr>,
+    pub columns: Vec<ScanColumn>,
+    /// For each input, its index in `columns`.
+    pub positions: Vec<Option<usize>>,
+}
+
+/// A subquery and the mapping from its output columns to the outer query's inputs.
+#[derive(Debug)]
+pub struct SubqueryRead {
+    pub plan: Plan,
+    /// The outer query's condition, evaluated on the subquery's output columns.
+    pub filter: Option<ColumnExpr>,
+    /// For each input, the index of the subquery's output column.
+    pub positions: Vec<Option<usize>>,
+    /// Set if the subquery produces only the first rows of each series, which may not be enough.
+    pub prefix: Option<Prefix>,
+}
+
+/// The source of an output column's values.
+#[derive(Debug)]
+pub enum Output {
+    /// The unmodified result of a call.
+    Call(usize),
+    /// An auxiliary column, by index into [`Plan::aux`].
+    Aux(usize),
+    /// An expression over the call results followed by the auxiliary columns.
+    Computed(Box<ColumnExpr>),
+    /// A GROUP BY tag that the outer query reads.
+    Dimension(usize),
+    /// A per-row tag that the outer query reads, by index into [`Plan::aux`].
+    Tag(usize),
+    Absent,
+}
+
+impl Plan {
+    /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
+    pub fn is_regrouped(&self) -> bool {
+        self.outer_dimensions < self.dimensions.len()
+    }
+
+    /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
+    /// windows count too, and a range of years has millions of them.
+    pub fn rows_needed(&self) -> u64 {
+        match self.limit {
+            _ if self.is_regrouped() => self.regrouped_rows_max,
+            0 => u64::MAX,
+            limit => limit.saturating_add(self.offset),
+        }
+    }
+
+    /// Returns whether there is a single source, and a single source in every subquery.
+    pub fn reads_one_measurement(&self) -> bool {
+        match self.sources.as_slice() {
+            [PlannedSource::Measurement(_)] => true,
+            [PlannedSource::Subquery(read)] => read.plan.reads_one_measurement(),
+            _ => false,
+        }
+    }
+
+    pub fn reads_subquery(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, PlannedSource::Subquery(_)))
+    }
+}
+
+/// One call of the select list.
+#[derive(Debug)]
+pub struct CallPlan {
+    pub node: CallNode,
+    /// The result type.
+    pub output: FieldType,
+}
+
+#[derive(Debug)]
+pub enum CallNode {
+    Reduce {
+        function: Reduce,
+        input: CallInput,
+        windows: Windows,
+        /// Whether each result is stamped with the start of its window.
+        uses_window_time: bool,
+        /// `None` omits empty windows.
+        fill: Option<Fill>,
+        /// For `top` and `bottom` with tag arguments, the inputs to group by. Only the best point of each
+        /// group is a candidate.
+        group_by: Vec<usize>,
+    },
+    Transform {
+        transform: Transform,
+        input: CallInput,
+        windows: Windows,
+    },
+    HoltWinters {
+        params: HoltWinters,
+        input: CallInput,
+    },
+}
+
+#[derive(Debug)]
+pub enum CallInput {
+    /// An index into [`Plan::inputs`].
+    Column(usize),
+    Call(Box<CallPlan>),
+}
+
+/// The part of each series that a subquery produces in place of a fill that is too large.
+#[derive(Debug, Clone, Copy)]
+pub struct Prefix {
+    pub rows: u64,
+    /// The number of windows in the complete fill.
+    pub windows: u64,
+}
