@@ -18,6 +18,7 @@
 mod alarm;
 mod heartbeat;
 mod short_query;
+mod spawn;
 mod spin;
 mod ticker;
 
@@ -36,14 +37,11 @@ use tidemark_engine::task::yield_budget::set_preemption_check;
 use self::alarm::Alarm;
 use self::heartbeat::{FAST_INTERVAL, Heartbeat};
 use self::short_query::ShortQuery;
-use self::spin::Spinner;
+use self::spawn::{HAS_ENDED, spawn_into};
+use self::spin::{SPIN_BEFORE_PARK, Spinner};
 use self::ticker::{Ticker, with_ticker};
 use super::host::{MEMLOCK_BYTES_PER_CORE, deprioritize_thread};
 use super::{LocalFuture, Priority, Runtime, RuntimeBackend};
-
-/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
-/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
-const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
 
 /// Size of the registered read buffers for each of a core's three rings. The size is reduced to fit the
 /// locked memory limit. Reads that do not fit use ordinary memory.
@@ -105,18 +103,6 @@ struct Core {
     heartbeat: Rc<Heartbeat>,
     /// Set when the running query marks itself as long.
     is_marked_long: Rc<Cell<bool>>,
-}
-
-thread_local! {
-    /// Whether the main task of this thread's core has ended.
-    static HAS_ENDED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Spawns a task, or drops it if the core has stopped. This makes spawning safe in any `Drop` implementation.
-fn spawn_into(queue: TaskQueueHandle, task: impl Future<Output = ()> + 'static) {
-    if !HAS_ENDED.get() {
-        glommio::spawn_local_into(task, queue).expect("a core's queues live as long as the core").detach();
-    }
 }
 
 impl Core {

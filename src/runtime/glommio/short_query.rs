@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use glommio::TaskQueueHandle;
 
-use super::spawn_into;
+use super::spawn::spawn_into;
 use super::ticker::{Ticker, TickerGuard, with_ticker};
 use crate::LocalFuture;
 

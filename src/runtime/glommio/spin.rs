@@ -7,8 +7,12 @@ use std::time::{Duration, Instant};
 
 use glommio::TaskQueueHandle;
 
+use super::spawn::spawn_into;
 use super::ticker::Ticker;
-use super::{SPIN_BEFORE_PARK, spawn_into};
+
+/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
+/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
+pub const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
 
 /// Time for a client on the same machine to wake up, read a response, and send its next query.
 const SPIN_TIME: Duration = Duration::from_micros(100);

@@ -12,7 +12,7 @@ use tidemark_engine::disk::uring::is_writing;
 
 use super::alarm::Alarm;
 use super::heartbeat::Heartbeat;
-use super::spawn_into;
+use super::spawn::spawn_into;
 use crate::LocalFuture;
 
 /// The timer interval while queries run, and how long the timer continues afterward, because queries may be
