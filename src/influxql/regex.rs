@@ -30,6 +30,7 @@ pub enum Pattern {
 
 impl Pattern {
     /// Returns whether the pattern matches anywhere in `text`.
+    #[inline]
     pub fn is_match(&self, text: &[u8]) -> bool {
         match self {
             Self::Literals(literals) => literals.contains(text),

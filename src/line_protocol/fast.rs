@@ -350,6 +350,7 @@ impl<'a> ValueWriter<'a> {
         self.length += N;
     }
 
+    #[inline]
     fn put_string(&mut self, text: &[u8]) {
         self.reserve(text.len() + 10);
         self.put_varint(text.len() as u64);

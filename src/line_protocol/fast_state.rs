@@ -40,6 +40,7 @@ impl FastPath {
     }
 
     /// Updates the predictions with a parsed line.
+    #[inline]
     pub fn update_predictions(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
         if tables.is_series_cache_disabled() {
             self.predictor.record_line_shape(shape);
@@ -57,6 +58,7 @@ impl Predictor {
         }
     }
 
+    #[inline]
     fn record_shape_change(&mut self, shape: u32) {
         if let Some(last) = self.last_shape.checked_sub(1) {
             let last = last as usize;

@@ -55,6 +55,7 @@ pub fn put_row<'a>(
 }
 
 /// Appends an escaped measurement name.
+#[inline]
 pub fn put_measurement(out: &mut Vec<u8>, name: &[u8]) {
     series_key::escape_measurement_into(out, name);
 }
@@ -71,6 +72,7 @@ pub fn put_tag(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 }
 
 /// Appends an escaped field key.
+#[inline]
 pub fn put_field_key(out: &mut Vec<u8>, name: &[u8]) {
     series_key::escape_tag_into(out, name);
 }
@@ -114,6 +116,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
 }
 
 /// Returns the suffix that marks a number's type in line protocol.
+#[inline]
 pub fn type_suffix(field_type: FieldType) -> &'static str {
     match field_type {
         FieldType::Integer => "i",

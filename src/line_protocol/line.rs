@@ -68,6 +68,7 @@ pub struct LineEndScanner {
 
 impl LineEndScanner {
     /// Returns true if the scanner is inside a quoted string.
+    #[inline]
     pub fn is_quoted(&self) -> bool {
         self.is_quoted
     }
@@ -95,11 +96,13 @@ impl LineEndScanner {
 }
 
 /// Returns the position of the newline that ends the line starting at `at`, or `body.len()`.
+#[inline]
 pub(super) fn end_of_line(body: &[u8], at: usize) -> usize {
     LineEndScanner::default().find(body, at)
 }
 
 /// Returns true if `end`, a result of [`end_of_line`], cannot change when more bytes are appended to `body`.
+#[inline]
 pub fn is_definite_line_end(body: &[u8], end: usize) -> bool {
     // A backslash escapes the next byte only if at least one more byte follows.
     let may_be_escaped = end + 1 == body.len() && end > 0 && body[end - 1] == b'\\';
@@ -108,6 +111,7 @@ pub fn is_definite_line_end(body: &[u8], end: usize) -> bool {
 
 /// Returns the position of the newline that ends the first line, or `None` if the line may be incomplete.
 /// Used to split a stream at line boundaries.
+#[inline]
 pub fn complete_line(bytes: &[u8]) -> Option<usize> {
     let newline = memchr(b'\n', bytes)?;
     if memchr::memchr2(b'"', b'\\', &bytes[..newline]).is_none() {
@@ -118,6 +122,7 @@ pub fn complete_line(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Returns the position of the first non-blank byte at or after `at`.
+#[inline]
 pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && is_blank(line[at]) {
         at += 1;
@@ -125,6 +130,7 @@ pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     at
 }
 
+#[inline]
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | 0)
 }
@@ -401,6 +407,7 @@ impl Line {
         }
     }
 
+    #[inline]
     pub fn has_time_tag(&self, line: &[u8]) -> bool {
         self.tags.iter().any(|tag| &line[tag.key.clone()] == b"time")
     }

@@ -41,6 +41,7 @@ impl Precision {
     }
 
     /// Returns the length of one unit in nanoseconds.
+    #[inline]
     pub fn nanoseconds(self) -> i64 {
         match self {
             Self::Nanosecond => 1,

@@ -297,6 +297,7 @@ impl Parser {
 
 /// Returns where the text of the line at `at` starts, after blanks and byte-order marks. Concatenated files
 /// have marks in the middle.
+#[inline]
 fn text_start(line: &[u8], at: usize) -> usize {
     let mut start = line::skip_blanks(line, at);
     while line[start..].starts_with(BYTE_ORDER_MARK) {
@@ -307,6 +308,7 @@ fn text_start(line: &[u8], at: usize) -> usize {
 
 /// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.
 /// The last line can still end in a newline if it has an unclosed quote.
+#[inline]
 fn trim_line_end(line: &[u8]) -> &[u8] {
     let mut line = line.strip_suffix(b"\n").unwrap_or(line);
     while let Some(rest) = line.strip_suffix(b"\r") {

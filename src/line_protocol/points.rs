@@ -69,20 +69,24 @@ impl Points {
     }
 
     /// Returns the number of rows, including rejected ones.
+    #[inline]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
     /// Returns the approximate memory usage in bytes.
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the first name that had trailing backslashes trimmed, if any.
+    #[inline]
     pub fn trimmed_name(&self) -> Option<&str> {
         self.trimmed_name.as_deref()
     }

@@ -31,6 +31,7 @@ pub struct Point<'a> {
 
 impl Point<'_> {
     /// Appends the point as a line with its timestamp in ns, without a newline.
+    #[inline]
     pub fn put_line(&self, out: &mut Vec<u8>) {
         format::put_row(out, self.key, self.shape.field_refs(), self.values, self.timestamp);
     }

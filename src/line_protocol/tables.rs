@@ -29,6 +29,7 @@ pub struct Shape {
 
 impl Shape {
     /// Returns the field types and names in the form that a batch expects.
+    #[inline]
     pub fn field_refs(&self) -> impl ExactSizeIterator<Item = (FieldType, &[u8])> {
         self.fields.iter().map(|(field_type, name)| (*field_type, name.as_slice()))
     }
@@ -263,6 +264,7 @@ impl ParseCache {
     }
 
     /// Returns the name of the measurement with this ID.
+    #[inline]
     pub fn measurement(&self, id: u32) -> &[u8] {
         &self.measurements[id as usize]
     }

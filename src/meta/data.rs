@@ -232,15 +232,18 @@ impl DeleteTarget {
 }
 
 impl ClusterMeta {
+    #[inline]
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseInfo>> {
         self.databases.iter().find(|database| database.name == name)
     }
 
+    #[inline]
     pub fn database_by_id(&self, id: DatabaseId) -> Option<&Arc<DatabaseInfo>> {
         self.databases.iter().find(|database| database.id == id)
     }
 
     /// Returns the named retention policy, or the default one if `name` is empty.
+    #[inline]
     pub fn retention_policy(&self, database: &str, name: &str) -> Option<&Arc<RetentionPolicyInfo>> {
         self.database(database)?.retention_policy(name)
     }
@@ -289,6 +292,7 @@ impl ClusterMeta {
         self.live_shards().filter_map(move |(group, shard)| Some((group, shard, shard.owner(node)?)))
     }
 
+    #[inline]
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         policies.flat_map(|policy| policy.live_groups()).find(|group| group.id == id)
@@ -299,6 +303,7 @@ impl ClusterMeta {
         self.pending_deletes.iter().find(|delete| delete.is_acknowledged && delete.remaining.contains(&node))
     }
 
+    #[inline]
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -311,6 +316,7 @@ impl ClusterMeta {
 
 impl DatabaseInfo {
     /// Returns the named retention policy, or the default one if `name` is empty.
+    #[inline]
     pub fn retention_policy(&self, name: &str) -> Option<&Arc<RetentionPolicyInfo>> {
         let name = if name.is_empty() { &self.default_retention_policy } else { name };
         self.retention_policies.iter().find(|policy| policy.name == *name)
@@ -318,11 +324,13 @@ impl DatabaseInfo {
 }
 
 impl RetentionPolicyInfo {
+    #[inline]
     pub fn live_groups(&self) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
         self.shard_groups.iter().filter(|group| group.deleted_at.is_none())
     }
 
     /// Returns the live group that contains `timestamp`.
+    #[inline]
     pub fn group_at(&self, timestamp: i64) -> Option<&Arc<ShardGroupInfo>> {
         let after = self.shard_groups.partition_point(|group| group.start <= timestamp);
         self.shard_groups[..after]
@@ -337,6 +345,7 @@ impl RetentionPolicyInfo {
     }
 
     /// Returns the oldest timestamp within the retention period, or `i64::MIN` if retention is infinite.
+    #[inline]
     pub fn retention_cutoff(&self, now: i64) -> i64 {
         if self.duration == 0 { i64::MIN } else { now.saturating_sub(self.duration) }
     }
@@ -344,20 +353,24 @@ impl RetentionPolicyInfo {
 
 impl ShardGroupInfo {
     /// Returns whether the group's time range ended at least an hour ago, after which writes to it are rare.
+    #[inline]
     pub fn is_historical(&self, now: i64) -> bool {
         const HOUR_NS: i64 = 3_600 * 1_000_000_000;
         self.end.saturating_add(HOUR_NS) <= now
     }
 
+    #[inline]
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
     }
 
+    #[inline]
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
     /// Returns the shard for a series with the given placement hash.
+    #[inline]
     pub fn shard_for(&self, hash: u64) -> &ShardInfo {
         &self.shards[shard_position(hash, self.shards.len())]
     }
@@ -365,17 +378,20 @@ impl ShardGroupInfo {
 
 impl ShardInfo {
     /// Returns the owner entry of `node`, if it owns the shard.
+    #[inline]
     pub fn owner(&self, node: NodeId) -> Option<&ShardOwner> {
         self.owners.iter().find(|owner| owner.node == node)
     }
 
     /// Returns the nodes that have a complete replica and serve queries.
+    #[inline]
     pub fn serving(&self) -> impl Iterator<Item = NodeId> {
         self.owners.iter().filter(|owner| self.serves(owner)).map(|owner| owner.node)
     }
 
     /// Returns whether `owner` serves queries. A leaving owner does so until its replacement has copied the
     /// shard.
+    #[inline]
     pub fn serves(&self, owner: &ShardOwner) -> bool {
         let has_joining_owner = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
         match owner.state {
@@ -386,10 +402,12 @@ impl ShardInfo {
     }
 
     /// Returns whether any owner is joining or leaving.
+    #[inline]
     pub fn is_moving(&self) -> bool {
         self.owners.iter().any(|owner| owner.state != OwnerState::Serving)
     }
 
+    #[inline]
     pub fn is_on(&self, node: NodeId) -> bool {
         self.owner(node).is_some()
     }

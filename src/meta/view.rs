@@ -25,6 +25,7 @@ impl View {
     }
 
     /// Returns the current metadata. Hold it for no longer than one request.
+    #[inline]
     pub fn current(&self) -> Arc<ClusterMeta> {
         self.data.borrow().clone()
     }

@@ -25,6 +25,7 @@ pub(crate) const FILLED_BYTES: u64 = 32;
 
 impl Limits {
     /// Returns the most windows that a fill may produce. They take memory even if their number has no limit.
+    #[inline]
     pub(crate) fn windows_max(&self) -> u64 {
         let by_memory = if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_BYTES };
         if self.buckets_max == 0 { by_memory } else { self.buckets_max.min(by_memory) }
@@ -95,6 +96,7 @@ impl Control {
         }
     }
 
+    #[inline]
     pub fn limits(&self) -> Limits {
         self.inner.limits
     }
@@ -132,11 +134,13 @@ impl Control {
         CleanupGuard(self.clone())
     }
 
+    #[inline]
     pub fn is_canceled(&self) -> bool {
         self.inner.cancel_reason.get().is_some()
     }
 
     /// Fails if the query was canceled.
+    #[inline]
     pub fn check(&self) -> Result<()> {
         match self.inner.cancel_reason.get() {
             None => Ok(()),
@@ -148,6 +152,7 @@ impl Control {
     }
 
     /// Adds to the number of points read. Fails if the total exceeds the limit.
+    #[inline]
     pub fn count_points(&self, points: u64) -> Result<()> {
         let total = self.inner.points.get() + points;
         self.inner.points.set(total);
@@ -157,6 +162,7 @@ impl Control {
 
     /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
     /// budget.
+    #[inline]
     pub fn track_memory(&self, bytes: i64) -> Result<()> {
         let used = self.inner.used_bytes.get().saturating_add_signed(bytes);
         self.inner.used_bytes.set(used);
@@ -177,6 +183,7 @@ impl Control {
 
     /// Records a scan's peak memory across all cores. Scans may run concurrently, so their peaks are summed
     /// as an upper bound.
+    #[inline]
     pub fn record_scan_peak(&self, peak_bytes: u64) {
         self.inner.scans_peak.set(self.inner.scans_peak.get() + peak_bytes);
     }

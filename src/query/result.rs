@@ -41,6 +41,7 @@ pub enum Cells {
 }
 
 impl Cells {
+    #[inline]
     pub fn len(&self) -> usize {
         match self {
             Self::Times(times) => times.len(),
@@ -49,6 +50,7 @@ impl Cells {
         }
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -117,6 +119,7 @@ impl Series {
         }
     }
 
+    #[inline]
     pub fn rows(&self) -> usize {
         self.values.first().map_or(0, Cells::len)
     }

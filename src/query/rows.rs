@@ -96,6 +96,7 @@ pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
 }
 
 /// Returns the string in `row`, or `None` if the value is null or not a string.
+#[inline]
 pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
     match &column.data {
         ColumnData::String(values) if column.is_present(row) => Some(values.get(row)),
@@ -104,6 +105,7 @@ pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
 }
 
 /// Appends a null.
+#[inline]
 pub fn push_absent(to: &mut Column) {
     to.push(None);
 }
@@ -119,6 +121,7 @@ pub fn absent(field_type: Option<FieldType>, rows: usize) -> Column {
 }
 
 /// Compares two values of the same type. As in InfluxDB, null compares equal to everything.
+#[inline]
 pub fn compare(a: &Column, at_a: usize, b: &Column, at_b: usize) -> std::cmp::Ordering {
     use std::cmp::Ordering::Equal;
     if !a.is_present(at_a) || !b.is_present(at_b) {

@@ -51,11 +51,13 @@ impl Windows {
     }
 
     /// Returns the start of the window that contains `time`.
+    #[inline]
     pub fn start_of(&self, time: i64) -> i64 {
         self.bounds(time).0
     }
 
     /// Returns the time zone's offset from UTC at `time`, in nanoseconds.
+    #[inline]
     pub fn zone_offset(&self, time: i64) -> i64 {
         self.zone.map_or(0, |zone| zone_offset(zone, time))
     }
@@ -112,6 +114,7 @@ impl Windows {
 }
 
 /// Returns the zone's offset from UTC at `time`. Both are in nanoseconds.
+#[inline]
 fn zone_offset(zone: Zone, time: i64) -> i64 {
     const SECOND: i64 = 1_000_000_000;
     zone.offset_at(time.div_euclid(SECOND)) * SECOND

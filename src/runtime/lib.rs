@@ -135,6 +135,7 @@ impl Runtime {
 
     /// Returns whether the running task belongs to a long query. If so, the query's tasks on other cores
     /// should be spawned as long too.
+    #[inline]
     pub fn is_long_query(&self) -> bool {
         self.0.is_long_query()
     }
@@ -173,6 +174,7 @@ impl Runtime {
     /// Returns whether the core is running only short queries. Running queries inline and spinning only pay
     /// off in that case. With writes or long queries, each part of a query has to wait for a time slice
     /// anyway.
+    #[inline]
     pub fn is_lightly_loaded(&self) -> bool {
         self.0.is_lightly_loaded()
     }
@@ -270,15 +272,18 @@ impl Runtime {
     }
 
     /// Returns nanoseconds since the Unix epoch. This clock may jump.
+    #[inline]
     pub fn wall_ns(&self) -> i64 {
         self.0.wall_ns()
     }
 
     /// Returns monotonic nanoseconds since an arbitrary origin that all cores share.
+    #[inline]
     pub fn monotonic_ns(&self) -> u64 {
         self.0.monotonic_ns()
     }
 
+    #[inline]
     pub fn monotonic_ms(&self) -> u64 {
         self.monotonic_ns() / 1_000_000
     }
@@ -294,6 +299,7 @@ impl Runtime {
     }
 
     /// Returns a pseudorandom number. Do not use it for secrets that outlive a request.
+    #[inline]
     pub fn random(&self) -> u64 {
         self.0.random()
     }
@@ -317,30 +323,37 @@ impl Gauges {
     }
 
     /// Returns the number of cores.
+    #[inline]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    #[inline]
     pub fn add(&self, core: usize, amount: i64) {
         self.0[core].fetch_add(amount as u64, Ordering::Relaxed);
     }
 
+    #[inline]
     pub fn set(&self, core: usize, value: u64) {
         self.0[core].store(value, Ordering::Relaxed);
     }
 
+    #[inline]
     pub fn get(&self, core: usize) -> u64 {
         self.0[core].load(Ordering::Relaxed)
     }
 
+    #[inline]
     pub fn sum(&self) -> u64 {
         self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).sum()
     }
 
+    #[inline]
     pub fn max(&self) -> u64 {
         self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).max().unwrap_or(0)
     }

@@ -28,6 +28,7 @@ const SAVE_INTERVAL_NS: i64 = AHEAD_MAX_NS / 2;
 static AHEAD_NS: AtomicI64 = AtomicI64::new(0);
 
 /// Converts a system clock time to retention clock time, both in nanoseconds since the Unix epoch.
+#[inline]
 pub fn retention_time(wall_ns: i64) -> i64 {
     wall_ns.saturating_sub(AHEAD_NS.load(Ordering::Relaxed))
 }

@@ -40,6 +40,7 @@ impl Zone {
     }
 
     /// Returns the UTC offset in seconds at `time`, a Unix time in seconds.
+    #[inline]
     pub fn offset_at(self, time: i64) -> i64 {
         match self {
             Self::BuiltIn(zone) => {

@@ -126,6 +126,7 @@ impl<'a> CallState<'a> {
     }
 
     /// Returns whether the call has `count` results that later rows cannot change.
+    #[inline]
     pub fn has_results(&self, count: u64) -> bool {
         let results = match (&self.stage, &self.plan.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
@@ -139,6 +140,7 @@ impl<'a> CallState<'a> {
         results.is_some_and(|results| results.times.len() as u64 >= count)
     }
 
+    #[inline]
     pub fn bytes(&self) -> u64 {
         match &self.stage {
             Stage::Reduce { reducers, .. } => reducers.values().map(Reducer::bytes).sum(),

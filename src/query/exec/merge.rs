@@ -69,6 +69,7 @@ impl<S: ChunkStream> Head<S> {
         Ok(())
     }
 
+    #[inline]
     fn group(&self) -> Option<&ScanGroup> {
         self.chunk.as_ref().map(|chunk| match chunk {
             ScanChunk::Rows { group, .. } | ScanChunk::Partials { group, .. } => group,
@@ -76,6 +77,7 @@ impl<S: ChunkStream> Head<S> {
     }
 
     /// Returns the timestamps of the current chunk, or an empty slice if it holds no rows.
+    #[inline]
     fn times(&self) -> &[i64] {
         match &self.chunk {
             Some(ScanChunk::Rows { times, .. }) => times,
@@ -83,6 +85,7 @@ impl<S: ChunkStream> Head<S> {
         }
     }
 
+    #[inline]
     fn columns(&self) -> &[Column] {
         match &self.chunk {
             Some(ScanChunk::Rows { columns, .. }) => columns,
@@ -295,6 +298,7 @@ impl<S: ChunkStream> MergedScan<S> {
 }
 
 /// Returns whether a prefix of the group's values is one of the tag sets.
+#[inline]
 fn contains_group(only: &TagSets, group: &ScanGroup) -> bool {
     only.first().is_some_and(|any| only.contains(&group.values[..any.len().min(group.values.len())]))
 }

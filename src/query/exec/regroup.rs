@@ -59,6 +59,7 @@ enum Slot {
 }
 
 impl Slot {
+    #[inline]
     fn part(&self) -> usize {
         match self {
             Self::Row { part, .. } | Self::Filled { part, .. } => *part,
@@ -68,6 +69,7 @@ impl Slot {
 
 impl Regrouper {
     /// Returns whether `series` belongs to the buffered outer series.
+    #[inline]
     pub fn continues(&self, plan: &Plan, series: &SeriesId) -> bool {
         self.parts.first().is_none_or(|first| {
             let outer = ..plan.outer_dimensions;
@@ -135,6 +137,7 @@ impl Regrouper {
         retained
     }
 
+    #[inline]
     fn is_same_series(&self, a: usize, b: usize) -> bool {
         a == b || self.parts[a].series == self.parts[b].series
     }

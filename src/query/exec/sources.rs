@@ -258,6 +258,7 @@ pub enum InputBatch {
 }
 
 impl InputBatch {
+    #[inline]
     pub fn series(&self) -> &Rc<SeriesId> {
         match self {
             Self::Rows(batch) => &batch.series,
@@ -265,6 +266,7 @@ impl InputBatch {
         }
     }
 
+    #[inline]
     fn time(&self, row: usize) -> i64 {
         let times = match self {
             Self::Rows(batch) => &batch.times,
@@ -274,6 +276,7 @@ impl InputBatch {
         times.get(row).copied().unwrap_or(0)
     }
 
+    #[inline]
     fn text(&self, column: usize, row: usize) -> Option<&[u8]> {
         let Self::Rows(batch) = self else { return None };
         rows::text(batch.columns.get(column)?, row)

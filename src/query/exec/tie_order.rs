@@ -118,6 +118,7 @@ impl TieMerger {
         }
     }
 
+    #[inline]
     pub fn is_first_last(&self) -> bool {
         self.order.is_first_last
     }
@@ -250,10 +251,12 @@ impl TieMerger {
         true
     }
 
+    #[inline]
     fn group_of(&self, row: &Row) -> usize {
         group_of(&self.order, row)
     }
 
+    #[inline]
     fn precedes(order: &TieOrder, a: &Row, b: &Row) -> bool {
         if a.time != b.time {
             return a.time < b.time;
@@ -271,12 +274,14 @@ impl TieMerger {
 }
 
 /// Returns the index of a row's shard group in the query's direction.
+#[inline]
 fn group_of(order: &TieOrder, row: &Row) -> usize {
     let time = row.chunk.times[row.at];
     let at = order.ranges.partition_point(|range| range.end <= time);
     if order.descending { order.ranges.len() - at.min(order.ranges.len()) } else { at }
 }
 
+#[inline]
 fn text(row: &Row, column: usize) -> Option<&[u8]> {
     rows::text(row.chunk.columns.get(column)?, row.at)
 }

@@ -35,12 +35,14 @@ impl Points {
         }
     }
 
+    #[inline]
     pub fn push(&mut self, time: i64, value: Option<Value>) {
         self.times.push(time);
         self.values.push(value.as_ref());
         self.aux.iter_mut().for_each(rows::push_absent);
     }
 
+    #[inline]
     pub fn push_row(&mut self, time: i64, values: &Column, aux: &[Column], row: usize) {
         self.times.push(time);
         rows::append(&mut self.values, values, row..row + 1);
@@ -74,6 +76,7 @@ impl Points {
 }
 
 /// Returns a numeric value as a float, or `None` if it is null or not a number type.
+#[inline]
 pub fn float_at(column: &Column, row: usize) -> Option<f64> {
     use tidemark_engine::model::ColumnData;
     if !column.is_present(row) {

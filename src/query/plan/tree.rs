@@ -100,12 +100,14 @@ pub enum Output {
 
 impl Plan {
     /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
+    #[inline]
     pub fn is_regrouped(&self) -> bool {
         self.outer_dimensions < self.dimensions.len()
     }
 
     /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
     /// windows count too, and a range of years has millions of them.
+    #[inline]
     pub fn rows_needed(&self) -> u64 {
         match self.limit {
             _ if self.is_regrouped() => self.regrouped_rows_max,

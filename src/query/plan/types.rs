@@ -50,6 +50,7 @@ impl Type {
     }
 
     /// Returns the column type that stores this type. Tags are stored as strings.
+    #[inline]
     pub fn field_type(self) -> Option<FieldType> {
         Some(match self {
             Self::Unknown => return None,

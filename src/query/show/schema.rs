@@ -84,6 +84,7 @@ impl MeasurementFilter {
         Ok(())
     }
 
+    #[inline]
     pub fn contains(&self, name: &[u8]) -> bool {
         self.all
             || self.exact.iter().any(|exact| exact == name)
