@@ -1,9 +1,11 @@
-//! The InfluxQL language: tokens, syntax tree, parser and formatter. Does not depend on engine or metadata
-//! types.
+//! The InfluxQL language: tokens, syntax tree, parser and formatter.
 //!
 //! [`scanner`] turns text into tokens, [`parser`] builds the [`ast`], and [`display`] formats it as text
 //! again. [`regex`] compiles regular expressions, [`redact`] keeps passwords out of logs, [`spans`]
 //! classifies text for editors, and [`resolve`] applies a request's default names.
+//!
+//! This crate depends on no other Tidemark crate. It must not know about storage, cluster metadata or how
+//! statements are executed.
 
 pub mod ast;
 pub mod display;

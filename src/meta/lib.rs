@@ -6,7 +6,8 @@
 //! [`raft`] makes all nodes apply the same commands in the same order, [`store`] persists them, and each core
 //! reads the result through a [`view`].
 //!
-//! This module must not depend on cores, sockets, points or field types.
+//! This crate must not know about sockets, messaging between cores, stored points or query execution. It
+//! reaches other nodes only through [`RaftTransport`].
 
 pub mod apply;
 mod backup_point;

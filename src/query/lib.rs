@@ -1,14 +1,18 @@
-//! The read path.
+//! The query engine: plans and executes SELECT and SHOW statements, and encodes their results.
 //!
 //! 1. [`plan`] validates the statement and computes its time range and [`window`]s. It resolves sources,
 //!    wildcards and types against the schema from [`source`], and decides which work is pushed down to the
 //!    cores.
 //! 2. [`exec`] scans each source on all cores, merges the rows, and evaluates [`functions`], limits and
 //!    subqueries.
-//! 3. [`result`] passes chunks of the result to a sink that encodes them.
+//! 3. [`result`] passes chunks of the result to a sink, and [`encode`] writes them as JSON, CSV or
+//!    MessagePack.
 //!
 //! [`select`] drives these steps, and [`control`] enforces limits and cancellation. [`show`] runs schema
 //! queries, whose conditions become [`tag_filter`]s.
+//!
+//! This crate reads data only through [`DataSource`] and returns results only through [`ResultSink`]. It must
+//! not know about HTTP, sockets, the runtime, or how a scan reaches a core or a replica.
 
 pub mod control;
 pub mod encode;

@@ -6,6 +6,12 @@
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core. [`Gauges`]
 //! holds the only mutable state that cores share.
+//!
+//! [`host`] and [`allocator`] deal with the machine and the process, and [`retention_clock`] provides the
+//! time that retention uses.
+//!
+//! This crate must not know what its tasks do: it has no notion of shards, cluster metadata, statements or
+//! network protocols. To the scheduler, a query is only a task with a [`Priority`].
 
 pub mod allocator;
 pub mod glommio;
