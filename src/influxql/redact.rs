@@ -291,7 +291,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_text_causes_a_panic(text in "(with password|set password for|destinations|://|p=|[ 'é\"@:/?&;=$a\\\\]){0,14}") {
+        fn no_text_causes_a_panic(
+            text in "(with password|set password for|destinations|://|p=|[ 'é\"@:/?&;=$a\\\\]){0,14}"
+        ) {
             redact_passwords(&text);
             redact_url(&text);
         }

@@ -104,10 +104,12 @@ fn parse_errors_match_influxdb() {
         ),
         (
             "CREATE CONTINUOUS QUERY a ON b BEGIN SELECT count(x) INTO z FROM y GROUP BY time(x) END",
-            "found ), expected GROUP BY time(...), time dimension must have duration argument at line 1, char 83",
+            "found ), expected GROUP BY time(...), time dimension must have duration argument \
+             at line 1, char 83",
         ),
         (
-            "CREATE CONTINUOUS QUERY a ON b RESAMPLE FOR 5s BEGIN SELECT count(x) INTO z FROM y GROUP BY time(1m) END",
+            "CREATE CONTINUOUS QUERY a ON b RESAMPLE FOR 5s \
+             BEGIN SELECT count(x) INTO z FROM y GROUP BY time(1m) END",
             "FOR duration must be >= GROUP BY time duration: must be a minimum of 1m, got 5s",
         ),
         ("SELECT a INTO :MEASUREMENT FROM b", "found :, expected identifier at line 1, char 15"),

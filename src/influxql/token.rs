@@ -29,7 +29,10 @@ impl Lexeme {
 }
 
 macro_rules! tokens {
-    (special { $($special:ident $special_name:literal,)* } keywords { $($keyword:ident $keyword_name:literal,)* }) => {
+    (
+        special { $($special:ident $special_name:literal,)* }
+        keywords { $($keyword:ident $keyword_name:literal,)* }
+    ) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Token {
             $($special,)*

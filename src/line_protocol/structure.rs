@@ -292,7 +292,8 @@ mod tests {
                     .map(|at| at as u32)
                     .collect();
                 prop_assert_eq!(delimiters.positions, expected.as_slice());
-                prop_assert_eq!(delimiters.none_adjacent, expected.windows(2).all(|pair| pair[0] + 1 < pair[1]));
+                let none_adjacent = expected.windows(2).all(|pair| pair[0] + 1 < pair[1]);
+                prop_assert_eq!(delimiters.none_adjacent, none_adjacent);
             }
         }
     }

@@ -158,7 +158,11 @@ impl Reports {
             _ => "up",
         };
         let head = json!({
-            "id": node.id.0, "host": display_address(node), "http": node.http_address, "this": is_local, "state": state,
+            "id": node.id.0,
+            "host": display_address(node),
+            "http": node.http_address,
+            "this": is_local,
+            "state": state,
         });
         let head = head.to_string();
         format!("{},\"report\":{}}}", &head[..head.len() - 1], report.as_deref().unwrap_or("null"))

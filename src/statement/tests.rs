@@ -257,16 +257,18 @@ fn continuous_queries_are_stored_with_qualified_names() {
             "error: continuous query already exists",
         ),
         (
-            "CREATE CONTINUOUS QUERY r ON db0 BEGIN SELECT mean(value) INTO \"year\".y FROM cpu GROUP BY time(1m) END",
-            "error: retention policy not found: db0.year",
-        ),
-        (
-            "CREATE CONTINUOUS QUERY r ON db0 BEGIN SELECT mean(value) INTO y FROM (SELECT value FROM \"year\".cpu) \
+            "CREATE CONTINUOUS QUERY r ON db0 BEGIN SELECT mean(value) INTO \"year\".y FROM cpu \
              GROUP BY time(1m) END",
             "error: retention policy not found: db0.year",
         ),
         (
-            "CREATE CONTINUOUS QUERY q ON nope BEGIN SELECT mean(value) INTO y FROM cpu GROUP BY time(1m) END",
+            "CREATE CONTINUOUS QUERY r ON db0 BEGIN SELECT mean(value) INTO y \
+             FROM (SELECT value FROM \"year\".cpu) GROUP BY time(1m) END",
+            "error: retention policy not found: db0.year",
+        ),
+        (
+            "CREATE CONTINUOUS QUERY q ON nope BEGIN SELECT mean(value) INTO y FROM cpu \
+             GROUP BY time(1m) END",
             "error: database not found: nope",
         ),
         (

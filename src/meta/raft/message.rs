@@ -1,5 +1,5 @@
-//! Encoding of Raft messages and log entries, specified in docs/internals/formats/meta.md. It is written by hand so
-//! that only our own parser reads bytes from peers.
+//! Encoding of Raft messages and log entries, specified in docs/internals/formats/meta.md. It is written
+//! by hand so that only our own parser reads bytes from peers.
 //!
 //! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.
 

@@ -620,7 +620,8 @@ mod tests {
         let options = Options { epoch: Epoch::from_parameter("ns"), ..Options::default() };
         assert_eq!(
             encode(options, &[series("m", &[1]), series("m", &[2]), series("n", &[3])], None),
-            "{\"results\":[{\"statement_id\":0,\"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\"values\":[[1,1],[2,2]]},\
+            "{\"results\":[{\"statement_id\":0,\"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\
+             \"values\":[[1,1],[2,2]]},\
              {\"name\":\"n\",\"columns\":[\"time\",\"v\"],\"values\":[[3,3]]}]}]}\n"
         );
         assert_eq!(encode(options, &[], None), "{\"results\":[{\"statement_id\":0}]}\n");
@@ -634,7 +635,8 @@ mod tests {
     fn chunks_are_marked_partial_if_more_follow() {
         let options =
             Options { epoch: Epoch::from_parameter("ns"), chunk_size: Some(2), ..Options::default() };
-        let head = "{\"results\":[{\"statement_id\":0,\"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\"values\":";
+        let head = "{\"results\":[{\"statement_id\":0,\
+                    \"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\"values\":";
         assert_eq!(
             encode(options, &[series("m", &[1, 2, 3])], None),
             format!("{head}[[1,1],[2,2]],\"partial\":true}}],\"partial\":true}}]}}\n{head}[[3,3]]}}]}}]}}\n")

@@ -211,7 +211,8 @@ fn message_pack_uses_the_shortest_encoding() {
             encoder.end_statement(None);
             encoder.finish();
         });
-        let start = b"\x81\xa7results\x91\x82\xacstatement_id\x00\xa6series\x91\x82\xa7columns\x91\xa1c\xa6values\x91\x91";
+        let start = b"\x81\xa7results\x91\x82\xacstatement_id\x00\
+                      \xa6series\x91\x82\xa7columns\x91\xa1c\xa6values\x91\x91";
         packed.strip_prefix(start).expect("one cell").to_vec()
     };
     for (integer, form) in [
@@ -377,9 +378,10 @@ fn first_rows_keeps_name_tags_and_columns() {
     for (part, whole) in part.values.iter().zip(&whole.values) {
         assert_eq!((part.get(0), part.get(1)), (whole.get(0), whole.get(1)));
     }
-    assert!(
-        matches!(&part.values[2], Cells::Typed(Column { data: ColumnData::Integer(values), .. }) if values.len() == 2)
-    );
+    assert!(matches!(
+        &part.values[2],
+        Cells::Typed(Column { data: ColumnData::Integer(values), .. }) if values.len() == 2
+    ));
     assert_eq!(mixed_series().first_rows(1).rows(), 1);
 }
 

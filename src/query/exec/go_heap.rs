@@ -1,6 +1,6 @@
 //! A binary heap that reproduces the behavior of `container/heap` in Go's standard library.
 //!
-//! [`init`], [`push`] and [`pop`] follow `Init`, `Push` and `Pop` in `src/container/heap/heap.go` (copyright
+//! [`init`], [`push`] and [`pop`] follow `Init`, `Push` and `Pop` in Go's `container/heap/heap.go` (copyright
 //! The Go Authors, BSD 3-Clause license), with the same comparisons and swaps. InfluxDB merges series with
 //! that heap, and the order of equal items depends on every earlier swap.
 

@@ -1,8 +1,8 @@
 //! An unstable sort that reproduces the behavior of `sort.Sort` in Go's standard library.
 //!
 //! The algorithm is pattern-defeating quicksort (pdqsort, by Orson Peters), which Go has used since version
-//! 1.19. This module follows `pdqsort` and its helpers in `src/sort/zsortinterface.go`, and `xorshift` in
-//! `src/sort/sort.go` (copyright The Go Authors, BSD 3-Clause license).
+//! 1.19. This module follows `pdqsort` and its helpers in Go's `sort/zsortinterface.go`, and `xorshift` in
+//! `sort/sort.go` (copyright The Go Authors, BSD 3-Clause license).
 //!
 //! InfluxDB sorts with `sort.Sort`, and `percentile` and `mode` reveal which of several equal values was
 //! selected, through its timestamp or auxiliary fields. Changing any threshold, comparison or swap here can

@@ -151,9 +151,13 @@ impl Deletes {
             return;
         }
         let others = data.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
-        let sent = others.filter(|node| *node == self.local_node() || self.peers.is_reachable(*node)).map(|node| async move {
+        let reachable = others.filter(|node| *node == self.local_node() || self.peers.is_reachable(*node));
+        let sent = reachable.map(|node| async move {
             if self.run_on_node(node, version, target).await.is_err() {
-                tracing::warn!(%node, "failed to free field types on a node without shards; repeat the delete");
+                tracing::warn!(
+                    %node,
+                    "failed to free field types on a node without shards; repeat the delete"
+                );
             }
         });
         join_all(sent.collect()).await;
