@@ -116,7 +116,7 @@ fn bench_codecs() {
         let mut read = Vec::new();
         measure("decode", N, || {
             read.clear();
-            integer::decode(black_box(&out), N, &mut read).expect("decodes");
+            integer::decode(black_box(&out), N, &mut read).expect("decode failed");
         });
     }
     let floats: Vec<(&str, Vec<f64>)> = vec![
@@ -137,7 +137,7 @@ fn bench_codecs() {
         let mut read = Vec::new();
         measure("decode", N, || {
             read.clear();
-            float::decode(black_box(&out), N, &mut read).expect("decodes");
+            float::decode(black_box(&out), N, &mut read).expect("decode failed");
         });
     }
     let second = 1_000_000_000i64;
@@ -164,7 +164,8 @@ fn bench_codecs() {
         let mut read = Vec::new();
         measure("decode", N, || {
             read.clear();
-            timestamp::decode(black_box(&out), N, values[0], values[N - 1], &mut read).expect("decodes");
+            timestamp::decode(black_box(&out), N, values[0], values[N - 1], &mut read)
+                .expect("decode failed");
         });
     }
     let flags: Vec<bool> = (0..N).map(|_| random.next().is_multiple_of(50)).collect();
@@ -174,7 +175,7 @@ fn bench_codecs() {
     let mut read = Vec::new();
     measure("decode", N, || {
         read.clear();
-        boolean::decode(black_box(&out), N, &mut read).expect("decodes");
+        boolean::decode(black_box(&out), N, &mut read).expect("decode failed");
     });
     black_box(Values::Boolean(&flags));
 }
@@ -208,11 +209,12 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature
         .collect();
     let times: Vec<i64> = (0..rows as i64).map(|row| (1_451_606_400 + row * 10) * 1_000_000_000).collect();
     block_on(async {
-        disk.create_dir_all("d").await.expect("create directory");
+        disk.create_dir_all("d").await.expect("failed to create directory");
         let start = CpuInstant::now();
-        let mut writer = TsmWriter::create(&disk, "d/1.tsm", temperature).await.expect("created");
+        let mut writer =
+            TsmWriter::create(&disk, "d/1.tsm", temperature).await.expect("failed to create writer");
         for (key, host) in &keys {
-            writer.begin_series(key).expect("in order");
+            writer.begin_series(key).expect("series is out of order");
             let batch: Vec<_> = columns[host % columns.len()]
                 .iter()
                 .enumerate()
@@ -220,21 +222,22 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature
                     (writer.field(format!("usage_{at}").as_bytes(), FieldType::Integer), column)
                 })
                 .collect();
-            writer.write_rows(&times, &batch).await.expect("written");
+            writer.write_rows(&times, &batch).await.expect("write failed");
         }
         let memory = writer.memory_bytes();
-        let meta = writer.finish((0, 0), (0, 0)).await.expect("finished").expect("not empty");
+        let meta =
+            writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");
         let write_time = start.elapsed();
         let start = CpuInstant::now();
-        let reader = TsmReader::open(&disk, "d/1.tsm", BlockCache::new(1 << 20)).await.expect("opens");
+        let reader = TsmReader::open(&disk, "d/1.tsm", BlockCache::new(1 << 20)).await.expect("open failed");
         let open_time = start.elapsed();
         let start = CpuInstant::now();
         let mut cursor = reader.cursor(b"");
         let mut values = 0;
-        while let Some(series) = cursor.next().await.expect("reads") {
+        while let Some(series) = cursor.next().await.expect("read failed") {
             let mut rest = series.blocks.as_slice();
             while !rest.is_empty() {
-                let run = reader.read_blocks(rest, ColumnSelection::All).await.expect("reads");
+                let run = reader.read_blocks(rest, ColumnSelection::All).await.expect("read failed");
                 values += run.iter().map(|rows| rows.times.len() * rows.columns.len()).sum::<usize>();
                 rest = &rest[run.len()..];
             }

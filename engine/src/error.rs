@@ -24,7 +24,7 @@ pub enum Error {
     Limit { name: Cow<'static, str>, requested: u64, max: u64 },
     /// A query exceeded its memory budget.
     Budget { requested: u64, max: u64 },
-    /// The request was cancelled or its deadline passed.
+    /// The request was canceled or its deadline passed.
     Cancelled,
     /// The store is closing, or the shard no longer exists.
     Closed,
@@ -70,11 +70,11 @@ impl fmt::Display for Error {
             Self::ReadOnly { reason } => write!(f, "read-only: {reason}"),
             Self::DiskFull { free_bytes } => write!(f, "disk full: {free_bytes} bytes free"),
             Self::Full { what } => write!(f, "{what} is full"),
-            Self::Limit { name, requested: wanted, max } => {
-                write!(f, "{name} exceeded: {wanted} requested, {max} allowed")
+            Self::Limit { name, requested, max } => {
+                write!(f, "{name} exceeded: {requested} requested, {max} allowed")
             }
-            Self::Budget { requested: wanted, max } => {
-                write!(f, "query needs {wanted} bytes of memory, {max} are allowed")
+            Self::Budget { requested, max } => {
+                write!(f, "query needs {requested} bytes of memory, {max} are allowed")
             }
             Self::Cancelled => f.write_str("cancelled"),
             Self::Closed => f.write_str("closed"),
@@ -96,8 +96,8 @@ impl BinaryCodec for Error {
             Self::ReadOnly { reason } => put_parts(out, 2, [reason, ""], [0; 2]),
             Self::DiskFull { free_bytes } => put_parts(out, 3, [""; 2], [*free_bytes, 0]),
             Self::Full { what } => put_parts(out, 4, [what, ""], [0; 2]),
-            Self::Limit { name, requested: wanted, max } => put_parts(out, 5, [name, ""], [*wanted, *max]),
-            Self::Budget { requested: wanted, max } => put_parts(out, 6, [""; 2], [*wanted, *max]),
+            Self::Limit { name, requested, max } => put_parts(out, 5, [name, ""], [*requested, *max]),
+            Self::Budget { requested, max } => put_parts(out, 6, [""; 2], [*requested, *max]),
             Self::Cancelled => put_parts(out, 7, [""; 2], [0; 2]),
             Self::Closed => put_parts(out, 8, [""; 2], [0; 2]),
             Self::Invalid(what) => put_parts(out, 9, [what, ""], [0; 2]),

@@ -7,23 +7,23 @@ pub const BLOCK_ROWS_MAX: usize = 1024;
 /// allows 65,535.
 pub const KEY_BYTES_MAX: usize = (1 << 17) - 1;
 
-/// The most batch bytes in one group commit. A 64 KiB write costs the same as a 4 KiB one, but beyond a few
+/// Maximum batch bytes in one group commit. A 64 KiB write costs the same as a 4 KiB one, but beyond a few
 /// MiB a larger group only delays the first waiter.
 pub const COMMIT_BYTES_MAX: usize = 4 << 20;
 
-/// The most row bytes in one shard's cache generation, because row addresses are 32 bits.
+/// Maximum row bytes in one shard's cache generation, because row addresses are 32 bits.
 pub const CACHE_GENERATION_BYTES_MAX: u64 = 3 << 30;
 
-/// The most bytes of batches waiting to be applied to a core's caches. They expand up to twelvefold if every
+/// Maximum bytes of batches waiting to be applied to a core's caches. They expand up to twelvefold if every
 /// row has a different series, and half of a generation is reserved for them.
 pub const BACKLOG_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 24;
 
-/// The most cells (rows × columns) in a chunk of more than one row: 2 MB. Columns reserve a slot for every
+/// Maximum cells (rows × columns) in a chunk of more than one row: 2 MB. Columns reserve a slot for every
 /// field in every row, so wide, sparse rows would otherwise use far more memory than their values. A full TSM
 /// block fits if it has up to 256 fields.
 pub const CELLS_MAX: usize = 1 << 18;
 
-/// Returns the most rows in a chunk with `columns` columns, rounded down to whole blocks if more than one
+/// Returns the maximum rows in a chunk with `columns` columns, rounded down to whole blocks if more than one
 /// fits.
 pub fn rows_max(columns: usize) -> usize {
     match CELLS_MAX / columns.max(1) {
@@ -32,19 +32,18 @@ pub fn rows_max(columns: usize) -> usize {
     }
 }
 
-/// The most bytes of uncompressed values in a chunk of rows. This limit is needed because strings can be
-/// long.
+/// Maximum bytes of uncompressed values in a chunk of rows. This limit is needed because strings can be long.
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// The most fields per measurement in a shard group. Further fields are rejected, because the client is
+/// Maximum fields per measurement in a shard group. Further fields are rejected, because the client is
 /// probably putting values in field names.
 pub const FIELDS_PER_MEASUREMENT_MAX: usize = 1 << 20;
 
-/// The most fields in one request to the field type authority: about half a millisecond of work.
+/// Maximum fields in one request to the field type authority: about half a millisecond of work.
 pub const FIELD_REQUEST_FIELDS_MAX: usize = 1_024;
 
-/// The size of names at which a field type request is split. A request must fit in the smallest node's
-/// request pool.
+/// The total size of measurement and field names at which a field type request is split. A request must fit
+/// in the smallest node's request pool.
 pub const FIELD_REQUEST_BYTES_MAX: usize = 512 << 10;
 
 /// The units of background work between yields. A unit is one byte processed, about a nanosecond or less, so
@@ -54,11 +53,11 @@ pub const YIELD_BUDGET_UNITS: u64 = 200_000;
 /// The units of work between checks of whether the time slice has expired.
 pub const YIELD_CHECK_UNITS: u64 = 4_000;
 
-/// The most input files of one compaction. This bounds its memory, because it holds one block of each.
+/// Maximum input files of one compaction. This bounds its memory, because it holds one block of each.
 pub const COMPACTION_FILES_MAX: usize = 16;
 
-/// The most series that the active index sorts without yielding. At about 100 ns each, this takes under a
-/// millisecond.
+/// Maximum number of series that the active index sorts without yielding. At about 100 ns each, this takes
+/// under a millisecond.
 pub const SORT_RUN_MAX: usize = 4096;
 
 const _: () = assert!(COMMIT_BYTES_MAX < CACHE_GENERATION_BYTES_MAX as usize);

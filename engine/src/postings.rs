@@ -218,7 +218,7 @@ mod tests {
                 prop_assert_eq!(&single, &out);
             }
             let (mut rest, mut read) = (out.as_slice(), Vec::new());
-            decode(&mut rest, u32::MAX, &mut read).expect("encoded above");
+            decode(&mut rest, u32::MAX, &mut read).expect("decode failed");
             prop_assert_eq!(read, positions);
             prop_assert!(rest.is_empty());
         }

@@ -18,8 +18,8 @@ fn read(disk: &SimDisk) -> Result<Contents, Error> {
     })
 }
 
-/// Asserts that the file reads as `want` or is reported as corrupt, and returns true in the second case.
-/// `what` describes the modification.
+/// Asserts that the file reads as `expected` or is reported as corrupt, and returns true in the second case.
+/// `context` describes the modification.
 fn check(disk: &SimDisk, want: &Contents, what: &str) -> bool {
     match read(disk) {
         Ok(found) => {
@@ -40,7 +40,7 @@ fn bit_flips_are_detected_or_harmless() {
     for (temperature, step) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
         let disk = disk();
         write(&disk, temperature);
-        let (want, length) = (read(&disk).expect("file is intact"), file_bytes(&disk).len());
+        let (want, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
         let mut harmless = 0;
         for at in (0..length).step_by(step) {
             let mask = 1 << (at % 8);
@@ -57,7 +57,7 @@ fn bit_flips_are_detected_or_harmless() {
 fn truncation_is_detected() {
     let disk = disk();
     write(&disk, Temperature::Hot);
-    let (want, bytes) = (read(&disk).expect("file is intact"), file_bytes(&disk));
+    let (want, bytes) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk));
     for length in (0..bytes.len()).step_by(3) {
         disk.put_file(PATH, bytes[..length].to_vec());
         assert!(
@@ -87,8 +87,9 @@ fn scrub_detects_corruption_and_continues() {
     for at in (0..length - 4096).step_by(97) {
         block_on(async {
             // Open the file before corrupting it, which is the case that scrubbing exists for.
-            let reader =
-                TsmReader::open(&disk, PATH, BlockCache::new(1 << 20)).await.expect("file is intact");
+            let reader = TsmReader::open(&disk, PATH, BlockCache::new(1 << 20))
+                .await
+                .expect("intact file was rejected");
             disk.flip_bits(PATH, at, 0x10);
             let (chunks, corrupt) = scrub_counts(reader.clone()).await;
             disk.flip_bits(PATH, at, 0x10);
@@ -97,9 +98,10 @@ fn scrub_detects_corruption_and_continues() {
             found += corrupt;
         });
     }
-    assert!(found > 20, "{found} found");
+    assert!(found > 20, "scrub detected only {found} corruptions");
     block_on(async {
-        let reader = TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("file is intact");
+        let reader =
+            TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("intact file was rejected");
         assert_eq!(scrub_counts(reader).await.1, 0);
     });
 }

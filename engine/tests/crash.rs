@@ -45,7 +45,7 @@ fn run_until_change(change: u64) -> (SimDisk, History) {
 fn power_loss_at_any_point_preserves_acknowledged_writes() {
     let disk = SimDisk::new(1);
     let history = RefCell::default();
-    block_on(run_workload(&disk, &history)).expect("workload completes");
+    block_on(run_workload(&disk, &history)).expect("workload failed");
     let changes = disk.changes();
     assert!(changes > 60, "the workload made only {changes} disk changes");
     for change in 0..changes {
@@ -62,12 +62,12 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
             replaying.stopped(),
         ));
         disk = disk.crash();
-        let store = block_on(open(&disk, options(0, &[0]))).expect("store opens after power loss");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed after power loss");
         let stored = run(&store, async {
-            let stored = normalized(read_all(&store).await.expect("reads"));
-            settle(&store, 100 * SECOND).await.expect("settles");
+            let stored = normalized(read_all(&store).await.expect("read failed"));
+            settle(&store, 100 * SECOND).await.expect("background work failed");
             assert_eq!(
-                normalized(read_all(&store).await.expect("reads")),
+                normalized(read_all(&store).await.expect("read failed")),
                 stored,
                 "background work changed the data"
             );
@@ -85,7 +85,7 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
 #[test]
 fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
     let disk = SimDisk::new(1);
-    block_on(run_workload(&disk, &RefCell::default())).expect("workload completes");
+    block_on(run_workload(&disk, &RefCell::default())).expect("workload failed");
     // Kill three times at each change, spreading the power losses over the recovery.
     for (round, change) in (0..3 * disk.changes()).map(|run| (run % 3, run / 3)) {
         let power_loss_at = (change * 3 + round * 8) % RECOVERY_CHANGES;
@@ -100,14 +100,14 @@ fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
             },
             disk.stopped(),
         ));
-        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("store opens after power loss");
+        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed after power loss");
         let when = format!("killed at change {change}, power loss {power_loss_at} changes later");
         assert!(
             store.replays().iter().all(|wal| wal.report.corruptions.is_empty()),
             "{when}: WAL is corrupt"
         );
         assert!(store.take_field_corruptions().is_empty(), "{when}: field types are corrupt");
-        let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+        let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
         let possible = valid_states(&history);
         assert!(possible.contains(&stored), "{when}: {stored:?} is not one of {possible:?}");
     }
@@ -140,20 +140,20 @@ fn changing_the_core_count_preserves_data() {
                 // There are at most two WALs, and exactly one core replays each.
                 let wals: Vec<u64> = (0..2).filter(|wal| wal % cores == core).collect();
                 let (store, entries) =
-                    Store::open(disk.clone(), options_for(core, cores, &wals)).await.expect("opens");
+                    Store::open(disk.clone(), options_for(core, cores, &wals)).await.expect("open failed");
                 stores.push(store);
                 foreign.extend(entries);
             }
             for entry in foreign {
                 let owner = core_of(entry.shard, cores) as usize;
-                stores[owner].adopt(vec![entry]).await.expect("adopts");
+                stores[owner].adopt(vec![entry]).await.expect("failed to adopt entry");
             }
             for store in &stores {
-                store.release_foreign().await.expect("releases");
+                store.release_foreign().await.expect("failed to release foreign entries");
             }
             let mut stored = Model::new();
             for store in &stores {
-                for (key, series) in read_all(store).await.expect("reads") {
+                for (key, series) in read_all(store).await.expect("read failed") {
                     stored.entry(key).or_default().extend(series);
                 }
             }
@@ -172,11 +172,12 @@ fn changing_the_core_count_preserves_data() {
                 let store = &stores[core_of(shard, cores) as usize];
                 let authority = &stores[(write.group.0 % cores) as usize];
                 let unknown = store.unknown_fields(write.group, &write.batch).flatten().collect();
-                let history = authority.register_fields(write.group, unknown).await.expect("registers");
+                let history =
+                    authority.register_fields(write.group, unknown).await.expect("failed to register fields");
                 store.learn_fields(write.group, &history);
                 crate::support::with_commit_loop(store, store.write(vec![write], SECOND))
                     .await
-                    .expect("written");
+                    .expect("write failed");
             }
             write_to(&mut model, &points);
         }

@@ -30,10 +30,10 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
             // Yield so that the WAL maintenance task can report its error.
             futures_lite::future::yield_now().await;
             if !disk.has_failed() {
-                return done.expect("workload succeeds without a disk fault");
+                return done.expect("workload failed without a disk fault");
             }
             let read_only =
-                store.read_only_error().expect("a failed write or sync makes the store read-only");
+                store.read_only_error().expect("store is still writable after a failed write or sync");
             assert!(
                 matches!(&read_only, Error::ReadOnly { reason } if reason.contains("Input/output error"))
             );
@@ -41,7 +41,7 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
             let result = write(&store, &[late], u64::MAX / 2, 90 * SECOND).await;
             assert!(matches!(result, Err(Error::ReadOnly { .. })), "{result:?} after {read_only}");
             assert_eq!(store.check_writable().await, Err(read_only));
-            read_all(&store).await.expect("reads still work");
+            read_all(&store).await.expect("read failed on a read-only store");
         })
         .await;
     });
@@ -50,7 +50,7 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
 
 fn check_all_acknowledged(disk: &SimDisk, history: &History, when: &str) {
     let store = block_on(open(disk, options(0, &[0]))).unwrap_or_else(|error| panic!("{when}: {error}"));
-    let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+    let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
     let possible = valid_states(history);
     assert!(possible.contains(&stored), "{when}: {stored:?} is not one of {possible:?}");
 }
@@ -79,7 +79,11 @@ fn failed_write_or_sync_stops_writes_and_loses_nothing() {
             false => disk.fail_sync(at - writes),
         }
         let history = run_workload(&disk);
-        check_all_acknowledged(&disk.crash(), &history.borrow(), &format!("{kind} failed, then a power cut"));
+        check_all_acknowledged(
+            &disk.crash(),
+            &history.borrow(),
+            &format!("{kind} failed, then a power loss"),
+        );
     }
     assert!(
         triggered > (writes + syncs) * 9 / 10,
@@ -93,8 +97,8 @@ fn failed_read_is_never_wrong_and_leaves_store_writable() {
     let disk = SimDisk::new(1);
     let history = run_workload(&disk);
     let possible = valid_states(&history.borrow());
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    run(&store, store.views(&[])).expect("backlog drains");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
+    run(&store, store.views(&[])).expect("failed to drain the backlog");
     let mut errors = 0;
     for at in 0..60 {
         disk.fail_read(at);
@@ -131,19 +135,19 @@ fn failed_delete_never_exposes_an_older_value() {
     for (seed, fault) in faults.enumerate() {
         let disk = SimDisk::new(seed as u64);
         let is_done = block_on(async {
-            let store = open(&disk, options(0, &[0])).await.expect("opens");
+            let store = open(&disk, options(0, &[0])).await.expect("open failed");
             with_commit_loop(&store, async {
                 // One value in a file, a newer one in the cache.
-                write(&store, &[point(1)], 1, SECOND).await.expect("written");
-                settle(&store, 60 * SECOND).await.expect("settles");
-                write(&store, &[point(2)], 2, 61 * SECOND).await.expect("written");
+                write(&store, &[point(1)], 1, SECOND).await.expect("write failed");
+                settle(&store, 60 * SECOND).await.expect("background work failed");
+                write(&store, &[point(2)], 2, 61 * SECOND).await.expect("write failed");
                 match fault {
                     Fault::Full => disk.set_capacity(Some(disk.used_bytes())),
                     Fault::Write(at) => disk.fail_write(at),
                     Fault::Sync(at) => disk.fail_sync(at),
                 }
                 let deleted = store.delete(delete_all(), 62 * SECOND).await;
-                let stored = normalized(read_all(&store).await.expect("reads"));
+                let stored = normalized(read_all(&store).await.expect("read failed"));
                 assert!(stored.is_empty() || stored == newest && deleted.is_err(), "{fault:?}: {stored:?}");
                 failures += u64::from(deleted.is_err());
                 deleted.is_ok()
@@ -151,34 +155,34 @@ fn failed_delete_never_exposes_an_older_value() {
             .await
         });
         let (killed, crashed) = (disk.kill(), disk.crash());
-        for (disk, how) in [(killed, "killed"), (crashed, "power cut")] {
+        for (disk, how) in [(killed, "killed"), (crashed, "power loss")] {
             disk.set_capacity(None);
-            let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-            let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+            let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
+            let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
             assert!(stored.is_empty() || stored == newest && !is_done, "{fault:?}, {how}: {stored:?}");
         }
     }
-    assert!(failures > 4, "{failures} deletes failed");
+    assert!(failures > 4, "only {failures} deletes failed");
 }
 
 #[test]
 fn a_delete_repeated_after_a_full_disk_is_durable() {
     let disk = SimDisk::new(1);
     block_on(async {
-        let store = open(&disk, options(0, &[0])).await.expect("opens");
+        let store = open(&disk, options(0, &[0])).await.expect("open failed");
         with_commit_loop(&store, async {
             // Flush the row, so that it exists only in a file and the delete needs no WAL entry.
-            write(&store, &[point(1)], 1, SECOND).await.expect("written");
-            settle(&store, 60 * SECOND).await.expect("settles");
+            write(&store, &[point(1)], 1, SECOND).await.expect("write failed");
+            settle(&store, 60 * SECOND).await.expect("background work failed");
             disk.set_capacity(Some(disk.used_bytes()));
             let full = store.delete(delete_all(), 62 * SECOND).await;
             assert!(matches!(full, Err(Error::DiskFull { .. })), "{full:?}");
             disk.set_capacity(None);
-            store.delete(delete_all(), 63 * SECOND).await.expect("delete succeeds once space is available");
+            store.delete(delete_all(), 63 * SECOND).await.expect("delete failed with free space");
         })
         .await;
     });
-    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-    let stored = run(&store, async { normalized(read_all(&store).await.expect("reads")) });
+    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
+    let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
     assert!(stored.is_empty(), "{stored:?}");
 }

@@ -16,18 +16,18 @@ use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
 fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("TIDEMARK_GOLDEN").is_some() {
-        std::fs::write(&path, bytes).expect("the golden file is written");
+        std::fs::write(&path, bytes).expect("failed to write golden file");
     }
-    std::fs::read(&path).expect("the golden file exists")
+    std::fs::read(&path).expect("failed to read golden file")
 }
 
 /// Verifies and reads a TSM file with the given bytes.
 fn read_file(disk: &SimDisk, old: Vec<u8>) -> Contents {
     disk.put_file(PATH, old);
     block_on(async {
-        let reader = TsmReader::open(disk, PATH, BlockCache::new(0)).await.expect("the old file opens");
-        reader.verify().await.expect("the old file is intact");
-        contents(&reader).await.expect("the old file reads")
+        let reader = TsmReader::open(disk, PATH, BlockCache::new(0)).await.expect("failed to open file");
+        reader.verify().await.expect("file is corrupt");
+        contents(&reader).await.expect("failed to read file")
     })
 }
 
@@ -50,7 +50,7 @@ fn float_summation_order_affects_only_statistics() {
     let want = read_file(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-        let mut old = read_file(&disk, std::fs::read(path).expect("the golden file exists"));
+        let mut old = read_file(&disk, std::fs::read(path).expect("failed to read golden file"));
         let pairs = want.summaries.iter().zip(&old.summaries);
         let differ = pairs.filter(|(now, then)| now != then).count();
         assert_eq!(

@@ -30,44 +30,47 @@ fn idle_store_releases_wal_space_and_sleeps() {
     let mut disk = SimDisk::new(1);
     let mut model = Model::new();
     for restart in 0..3u8 {
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         run(&store, async {
             assert_eq!(
-                normalized(read_all(&store).await.expect("reads")),
+                normalized(read_all(&store).await.expect("read failed")),
                 normalized(model.clone()),
                 "restart {restart}"
             );
             // The WAL from before the restart is also released, ten seconds after the first background step.
             let mut now = 30 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
             now += 20 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
             assert_eq!(wal_bytes(&disk), 0, "restart {restart}");
             for round in 0..3 {
-                write(&store, &points(10 * restart + round), now, now).await.expect("written");
+                write(&store, &points(10 * restart + round), now, now).await.expect("write failed");
                 write_to(&mut model, &points(10 * restart + round));
                 let written_at = now;
                 now += 6 * SECOND;
-                settle(&store, now).await.expect("settles");
-                assert!(wal_bytes(&disk) > 0, "round {round}: too early");
+                settle(&store, now).await.expect("background work failed");
+                assert!(wal_bytes(&disk) > 0, "round {round}: WAL was released too early");
                 // Following the returned sleep times must not overshoot the time at which the WAL is due.
                 while wal_bytes(&disk) > 0 {
-                    assert!(now <= written_at + 10 * SECOND, "round {round}: at {now}");
-                    match store.background_step(now, 64 << 10).await.expect("a step") {
+                    assert!(
+                        now <= written_at + 10 * SECOND,
+                        "round {round}: WAL still not released at {now}"
+                    );
+                    match store.background_step(now, 64 << 10).await.expect("background step failed") {
                         Step::More => {}
                         Step::IdleUntil(until) => now = until,
                     }
                 }
                 assert_eq!(now, written_at + 10 * SECOND);
                 now += 15 * SECOND;
-                settle(&store, now).await.expect("settles");
+                settle(&store, now).await.expect("background work failed");
                 now += 5 * 3600 * SECOND;
-                settle(&store, now).await.expect("settles");
-                let idle = store.background_step(now, 64 << 10).await.expect("a step");
+                settle(&store, now).await.expect("background work failed");
+                let idle = store.background_step(now, 64 << 10).await.expect("background step failed");
                 assert_eq!(idle, Step::IdleUntil(now + 60 * SECOND), "round {round}");
             }
             // A write made after the WAL was released survives a power loss.
-            write(&store, &points(99), now, now).await.expect("written");
+            write(&store, &points(99), now, now).await.expect("write failed");
             write_to(&mut model, &points(99));
         });
         disk = disk.crash();
@@ -78,26 +81,26 @@ fn idle_store_releases_wal_space_and_sleeps() {
 fn cold_sparse_cache_is_compacted_into_one_file() {
     let disk = SimDisk::new(1);
     let mut model = Model::new();
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         let mut now = 30 * SECOND;
         let mut done = store.stats();
         for round in 0..4u8 {
             let mut points = points(round);
             points.iter_mut().for_each(|point| point.time += 8 * i64::from(round % 3));
-            write(&store, &points, now, now).await.expect("written");
+            write(&store, &points, now, now).await.expect("write failed");
             write_to(&mut model, &points);
-            settle(&store, now + 6 * SECOND).await.expect("settles");
+            settle(&store, now + 6 * SECOND).await.expect("background work failed");
             // The first round takes plain snapshots, because there are no files to compact with yet.
             let early = store.stats();
             assert_eq!(early.snapshots - done.snapshots, if round == 0 { 2 } else { 0 }, "round {round}");
-            settle(&store, now + 10 * SECOND).await.expect("settles");
+            settle(&store, now + 10 * SECOND).await.expect("background work failed");
             done = store.stats();
             assert_eq!(done.snapshots - early.snapshots, if round == 0 { 0 } else { 2 }, "round {round}");
             let files = disk.files().iter().filter(|(path, _)| path.ends_with(".tsm")).count();
-            assert_eq!(files, 2, "round {round}: a file per shard");
+            assert_eq!(files, 2, "round {round}: expected one file per shard");
             assert_eq!(
-                normalized(read_all(&store).await.expect("reads")),
+                normalized(read_all(&store).await.expect("read failed")),
                 normalized(model.clone()),
                 "round {round}"
             );
@@ -105,12 +108,12 @@ fn cold_sparse_cache_is_compacted_into_one_file() {
         }
     });
     drop(store);
-    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
     run(&store, async {
         assert_eq!(
-            normalized(read_all(&store).await.expect("reads")),
+            normalized(read_all(&store).await.expect("read failed")),
             normalized(model.clone()),
-            "after a power cut"
+            "after a power loss"
         );
     });
 }
@@ -121,7 +124,7 @@ fn write_during_snapshots(store: &Store<SimDisk>, steps: u64, points_for: fn(u8)
     let mut model = Model::new();
     run(store, async {
         // Register the field types first, so that the writes below enter the queue together.
-        write(store, &points(0), 1, SECOND).await.expect("written");
+        write(store, &points(0), 1, SECOND).await.expect("write failed");
         write_to(&mut model, &points(0));
         let writes = (1..5).map(|writer| {
             write_to(&mut model, &points_for(writer));
@@ -129,7 +132,7 @@ fn write_during_snapshots(store: &Store<SimDisk>, steps: u64, points_for: fn(u8)
         });
         let snapshots = async {
             for _ in 0..steps {
-                store.background_step(SECOND, 64 << 10).await.expect("a step");
+                store.background_step(SECOND, 64 << 10).await.expect("background step failed");
                 futures_lite::future::yield_now().await;
             }
         };
@@ -146,20 +149,20 @@ fn with_small_caches() -> StoreOptions {
 fn snapshot_within_a_wal_record_loses_no_writes() {
     for steps in 0..8 {
         let disk = SimDisk::new(steps);
-        let store = block_on(open(&disk, with_small_caches())).expect("opens");
+        let store = block_on(open(&disk, with_small_caches())).expect("open failed");
         let model = write_during_snapshots(&store, steps, shifted);
         // Crash without flushing the caches. Rows that are not in a file must be recovered from the WAL.
         let disk = disk.crash();
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         run(&store, async {
             assert_eq!(
-                normalized(read_all(&store).await.expect("reads")),
+                normalized(read_all(&store).await.expect("read failed")),
                 normalized(model),
                 "{steps} steps"
             );
             // No shard may pin the WAL forever.
             for now in [10, 30, 60] {
-                settle(&store, now * SECOND).await.expect("settles");
+                settle(&store, now * SECOND).await.expect("background work failed");
             }
             assert_eq!(wal_bytes(&disk), 0);
         });
@@ -176,7 +179,7 @@ fn delete_after_snapshot_within_a_record_is_durable() {
     };
     for steps in 0..16 {
         let disk = SimDisk::new(steps);
-        let store = block_on(open(&disk, with_small_caches())).expect("opens");
+        let store = block_on(open(&disk, with_small_caches())).expect("open failed");
         write_during_snapshots(&store, steps, isolate_first_writer);
         let everything = DeleteRequest {
             shards: shards(),
@@ -185,9 +188,9 @@ fn delete_after_snapshot_within_a_record_is_durable() {
             time: TimeRange::ALL,
             version: None,
         };
-        run(&store, store.delete(everything, SECOND)).expect("deleted");
-        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-        let stored = run(&store, read_all(&store)).expect("reads");
+        run(&store, store.delete(everything, SECOND)).expect("delete failed");
+        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
+        let stored = run(&store, read_all(&store)).expect("read failed");
         assert!(normalized(stored.clone()).is_empty(), "{steps} steps: {stored:?}");
     }
 }
@@ -197,7 +200,7 @@ async fn join_all<F: Future<Output = tidemark_engine::Result<()>> + Unpin>(mut f
     std::future::poll_fn(|cx| {
         futures.retain_mut(|future| match std::pin::Pin::new(future).poll(cx) {
             Poll::Ready(outcome) => {
-                outcome.expect("written");
+                outcome.expect("write failed");
                 false
             }
             Poll::Pending => true,
@@ -223,23 +226,23 @@ fn consecutive_rows(start: i64, count: i64) -> Vec<Point> {
 fn snapshots_after_writes(ranges: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) {
     let disk = SimDisk::new(1);
     let small = || StoreOptions { cache_snapshot_bytes: 1 << 20, ..options(0, &[0]) };
-    let store = block_on(open(&disk, small())).expect("opens");
+    let store = block_on(open(&disk, small())).expect("open failed");
     let mut model = Model::new();
     let seen = run(&store, async {
         let mut snapshotted = Vec::new();
         for &(start, count) in ranges {
             let before = store.stats().snapshots;
-            write(&store, &consecutive_rows(start, count), 1, SECOND).await.expect("written");
+            write(&store, &consecutive_rows(start, count), 1, SECOND).await.expect("write failed");
             write_to(&mut model, &consecutive_rows(start, count));
-            store.background_step(SECOND, 64 << 10).await.expect("a step");
+            store.background_step(SECOND, 64 << 10).await.expect("background step failed");
             snapshotted.push(store.stats().snapshots > before);
         }
-        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model.clone()));
-        let views = store.views(&shards()).await.expect("reads");
+        assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model.clone()));
+        let views = store.views(&shards()).await.expect("read failed");
         (snapshotted, views.iter().flat_map(|view| view.files.iter()).map(|file| file.time_range()).collect())
     });
-    let store = block_on(open(&disk.crash(), small())).expect("opens");
-    assert_eq!(normalized(run(&store, read_all(&store)).expect("reads")), normalized(model));
+    let store = block_on(open(&disk.crash(), small())).expect("open failed");
+    assert_eq!(normalized(run(&store, read_all(&store)).expect("read failed")), normalized(model));
     seen
 }
 
@@ -259,20 +262,27 @@ fn late_rows_do_not_cause_overlapping_files() {
 fn snapshot_delay_for_late_rows_is_bounded() {
     let ordered: Vec<(i64, i64)> = (0..100).map(|n| (2000 * n, 2000)).collect();
     let first = |ranges: &[(i64, i64)]| {
-        snapshots_after_writes(ranges).0.iter().position(|&took_snapshot| took_snapshot).expect("a snapshot")
+        snapshots_after_writes(ranges)
+            .0
+            .iter()
+            .position(|&took_snapshot| took_snapshot)
+            .expect("no snapshot was taken")
     };
     let due = first(&ordered);
     // Make one batch arrive late just before the snapshot is due.
     let mut with_late = ordered;
     with_late[due - 1].0 = 0;
     let waited = first(&with_late);
-    assert!(waited > due + 1 && waited <= due + due / 8 + 1, "{waited} instead of {due}");
+    assert!(
+        waited > due + 1 && waited <= due + due / 8 + 1,
+        "snapshot ran after batch {waited}, but was due after batch {due}"
+    );
 }
 
 #[test]
 fn rows_rejected_by_the_cache_are_not_acknowledged() {
     let disk = SimDisk::new(3);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         let mut builder = BatchBuilder::new();
         let key = SeriesKey::build(b"m0", &[(b"t", &vec![b'x'; 140_000])]);
@@ -297,11 +307,11 @@ fn rows_rejected_by_the_cache_are_not_acknowledged() {
 #[test]
 fn wal_corruption_is_listed_in_the_replay_report() {
     let disk = SimDisk::new(4);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     assert!(store.replays().iter().all(|replay| replay.report.corruptions.is_empty()));
     run(&store, async {
         for seed in 0..3 {
-            write(&store, &points(seed), 1, SECOND).await.expect("written");
+            write(&store, &points(seed), 1, SECOND).await.expect("write failed");
         }
     });
     let disk = disk.crash();
@@ -309,9 +319,9 @@ fn wal_corruption_is_listed_in_the_replay_report() {
         .files()
         .into_iter()
         .find(|(path, _)| path.ends_with(".seg") && path.starts_with("wal/"))
-        .expect("a segment");
+        .expect("no WAL segment found");
     disk.flip_bits(&path, 4096 + 60, 1);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     let replays = store.replays();
     let [replay] = replays.as_slice() else { panic!("{replays:?}") };
     let [corruption] = replay.report.corruptions.as_slice() else { panic!("{replay:?}") };
@@ -325,9 +335,9 @@ const WEEK: u64 = 7 * 24 * 3600 * SECOND;
 fn weekly_scrub_reports_the_corrupt_file() {
     let disk = SimDisk::new(1);
     let options = StoreOptions { scrub_interval_ns: WEEK, ..options(0, &[0]) };
-    let store = block_on(open(&disk, options)).expect("opens");
+    let store = block_on(open(&disk, options)).expect("open failed");
     run(&store, async {
-        write(&store, &points(1), SECOND, SECOND).await.expect("written");
+        write(&store, &points(1), SECOND, SECOND).await.expect("write failed");
         run_background_until(&store, SECOND, 600 * SECOND).await;
         let files: Vec<String> =
             disk.files().into_iter().map(|file| file.0).filter(|path| path.ends_with(".tsm")).collect();
@@ -341,23 +351,23 @@ fn weekly_scrub_reports_the_corrupt_file() {
         // Corrupt a byte after the header, which an open reader only touches when it reads rows.
         disk.flip_bits(&files[0], 20, 1);
         run_background_until(&store, 2 * 3600 * SECOND, WEEK).await;
-        assert_eq!(store.stats().scrubs, 1, "too early");
+        assert_eq!(store.stats().scrubs, 1, "scrub ran too early");
         run_background_until(&store, WEEK, WEEK + 3 * 3600 * SECOND).await;
         let stats = store.stats();
         assert_eq!((stats.scrubs, stats.scrub_corruptions), (2, 1));
-        let message = store.take_scrub_error().expect("scrub reports the corruption").to_string();
+        let message = store.take_scrub_error().expect("scrub reported no corruption").to_string();
         assert!(message.contains(&files[0]), "{message}");
         assert_eq!(store.take_scrub_error(), None, "the error is reported only once");
-        write(&store, &points(2), SECOND, SECOND).await.expect("writes still succeed");
+        write(&store, &points(2), SECOND, SECOND).await.expect("write failed after the scrub");
     });
 }
 
 #[test]
 fn zero_interval_disables_scrubbing() {
     let disk = SimDisk::new(1);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
-        write(&store, &points(1), SECOND, SECOND).await.expect("written");
+        write(&store, &points(1), SECOND, SECOND).await.expect("write failed");
         run_background_until(&store, SECOND, 2 * WEEK).await;
         assert_eq!(store.stats().scrub_bytes, 0);
     });

@@ -1,7 +1,7 @@
-//! Checks that memory use is proportional to the number of values, for any row shape, and stays within the
+//! Checks that memory use is proportional to the number of values, for any row pattern, and stays within the
 //! pool limits. Work that does not fit in a pool must be split up.
 //!
-//! A counting allocator tracks each test thread's memory. Row shapes are generated from a seed: sparse rows
+//! A counting allocator tracks each test thread's memory. Row patterns are generated from a seed: sparse rows
 //! in measurements with many fields, many rows with the same timestamp, narrow rows mixed with wide ones, and
 //! both ordered and unordered timestamps.
 
@@ -171,8 +171,8 @@ impl Shape {
             }
             let write =
                 ShardWrite { shard: ShardId(10), group: ShardGroupId(1), batch: builder.finish(now, 1) };
-            register_types(store, std::slice::from_ref(&write)).await.expect("fields are registered");
-            store.write(vec![write], now).await.expect("written");
+            register_types(store, std::slice::from_ref(&write)).await.expect("failed to register fields");
+            store.write(vec![write], now).await.expect("write failed");
         }
     }
 
@@ -200,7 +200,7 @@ async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
                 for block in &series.blocks {
                     let read = reader.read_block(block, ColumnSelection::All).await?;
                     for (field, column) in &read.columns {
-                        let name = &schema.field(*field).expect("a field of the schema").name;
+                        let name = &schema.field(*field).expect("field is not in the schema").name;
                         for (at, time) in read.times.iter().enumerate() {
                             if let Some(value) = column.get(at) {
                                 rows.entry(*time).or_default().insert(name.clone(), value);
@@ -255,7 +255,7 @@ fn check_memory_bounds(seed: u64) {
     println!("seed {seed}: {shapes:?}");
     let mut small = options(0, &[0]);
     small.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
-    let (store, opening) = measure_peak(|| block_on(open(&disk, small)).expect("opens"));
+    let (store, opening) = measure_peak(|| block_on(open(&disk, small)).expect("open failed"));
     let mut model = Model::new();
     let check_peak = |store: &Store<SimDisk>, what: &str, peak: u64| {
         let pools = store.pools();
@@ -269,7 +269,10 @@ fn check_memory_bounds(seed: u64) {
             "seed {seed}, {what}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
         );
         let (peak, max) = (pools.compaction.peak_and_rejections().0, pools.compaction.max());
-        assert!(peak <= max + STEP_BYTES, "seed {seed}, {what}: {peak} of {max} bytes");
+        assert!(
+            peak <= max + STEP_BYTES,
+            "seed {seed}, {what}: compaction used {peak} bytes, but its limit is {max}"
+        );
     };
     check_peak(&store, "open", opening);
     let fields = shapes.iter().map(|shape| shape.fields).max().unwrap_or(0);
@@ -288,14 +291,18 @@ fn check_memory_bounds(seed: u64) {
         let ((), peak) = measure_peak(|| query(&store, round % 2 == 0));
         check_peak(&store, "query the cache", peak);
         now += 6 * SECOND;
-        let ((), peak) = measure_peak(|| run(&store, settle(&store, now)).expect("settles"));
+        let ((), peak) = measure_peak(|| run(&store, settle(&store, now)).expect("background work failed"));
         check_peak(&store, "snapshot", peak);
         let ((), peak) = measure_peak(|| query(&store, round % 2 == 1));
         check_peak(&store, "query the files", peak);
     }
-    let ((), peak) = measure_peak(|| run(&store, settle(&store, now + 60 * SECOND)).expect("settles"));
+    let ((), peak) =
+        measure_peak(|| run(&store, settle(&store, now + 60 * SECOND)).expect("background work failed"));
     check_peak(&store, "compaction", peak);
-    assert!(block_on(read_files(&store)).expect("reads") == normalized(model), "seed {seed}: wrong values");
+    assert!(
+        block_on(read_files(&store)).expect("read failed") == normalized(model),
+        "seed {seed}: wrong values"
+    );
 }
 
 #[test]
@@ -319,17 +326,17 @@ fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
         rows: 20_000,
     };
     let disk = SimDisk::new(3);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     let ((), peak) = measure_peak(|| {
         run(&store, async {
             shape.write(&store, 1, SECOND).await;
-            settle(&store, 10 * SECOND).await.expect("settles");
+            settle(&store, 10 * SECOND).await.expect("background work failed");
         });
     });
-    assert!(peak < 64 << 20, "{peak} bytes for {} values", shape.rows);
+    assert!(peak < 64 << 20, "used {peak} bytes for {} values", shape.rows);
     let mut model = Model::new();
     shape.write_to(&mut model, 1);
-    assert!(block_on(read_files(&store)).expect("reads") == normalized(model));
+    assert!(block_on(read_files(&store)).expect("read failed") == normalized(model));
 }
 
 /// Enough memory to compact about three of the files below, plus the writer's buffer.
@@ -348,18 +355,18 @@ fn compaction_over_its_memory_limit_retries_with_fewer_files() {
     let disk = SimDisk::new(9);
     let mut small = options(0, &[0]);
     small.pools.compaction_bytes = POOL_BYTES;
-    let store = block_on(open(&disk, small)).expect("opens");
+    let store = block_on(open(&disk, small)).expect("open failed");
     let mut model = Model::new();
     run(&store, async {
         let mut now = SECOND;
         for round in 0..ROUNDS {
-            write(&store, &points(round), now, now).await.expect("written");
+            write(&store, &points(round), now, now).await.expect("write failed");
             write_to(&mut model, &points(round));
             now += 6 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
         }
-        settle(&store, now + 60 * SECOND).await.expect("settles");
-        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model));
+        settle(&store, now + 60 * SECOND).await.expect("background work failed");
+        assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model));
     });
     let stats = store.stats();
     assert_eq!(stats.tsm_files_now, 1, "{stats:?}");
@@ -371,7 +378,7 @@ fn compaction_over_its_memory_limit_retries_with_fewer_files() {
 fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
     let mut small = options(0, &[0]);
     small.pools.write_bytes = 1 << 20;
-    let store = block_on(open(&SimDisk::new(1), small)).expect("opens");
+    let store = block_on(open(&SimDisk::new(1), small)).expect("open failed");
     run(&store, async {
         let mut round = 0;
         while write(&store, &points(round), SECOND, SECOND).await.is_ok() {
@@ -381,8 +388,8 @@ fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
         let writes = shard_writes(&points(round), SECOND);
         let mut waiting = pin!(store.wait_for_capacity(&writes));
         assert!(poll_once(&mut waiting).await.is_none());
-        settle(&store, SECOND).await.expect("settles");
+        settle(&store, SECOND).await.expect("background work failed");
         waiting.await;
-        store.write(shard_writes(&points(round), SECOND), SECOND).await.expect("the pool has capacity");
+        store.write(shard_writes(&points(round), SECOND), SECOND).await.expect("write failed after waiting");
     });
 }

@@ -148,7 +148,7 @@ fn check(operations: &[Operation], seed: u64) {
     let mut now = SECOND;
     let mut rest = operations;
     loop {
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         let end = run(&store, session(&store, &mut rest, &mut model, &mut types, &mut now));
         drop(store);
         match end {
@@ -162,9 +162,9 @@ fn check(operations: &[Operation], seed: u64) {
 /// Compares the files and caches, and what a scan returns, with the model.
 async fn compare(store: &Store<SimDisk>, model: &Model, when: &str) {
     let expected = normalized(model.clone());
-    assert_eq!(normalized(read_all(store).await.expect("reads")), expected, "stored {when}");
-    let mut scanned = scan(store, 0, false, 0).await.expect("scans");
-    scanned.extend(scan(store, 1, true, 0).await.expect("scans"));
+    assert_eq!(normalized(read_all(store).await.expect("read failed")), expected, "stored {when}");
+    let mut scanned = scan(store, 0, false, 0).await.expect("scan failed");
+    scanned.extend(scan(store, 1, true, 0).await.expect("scan failed"));
     assert_eq!(scanned, expected, "scanned {when}");
 }
 
@@ -178,16 +178,16 @@ async fn drop_during_write(
     now: u64,
 ) {
     let (name, writes) = (format!("m{measurement}").into_bytes(), shard_writes(points, now));
-    register_types(store, &writes).await.expect("registered");
-    let write = async { drop(store.write(writes, now).await.expect("written")) };
+    register_types(store, &writes).await.expect("failed to register fields");
+    let write = async { drop(store.write(writes, now).await.expect("write failed")) };
     let delete = async {
         let (measurement, time) = (Some(name.clone()), TimeRange::ALL);
         let request = DeleteRequest { shards: shards(), measurement, series: None, time, version: None };
-        store.delete(request, now).await.expect("deleted");
+        store.delete(request, now).await.expect("delete failed");
     };
     let forget = async {
         for group in [1, 2] {
-            store.forget_measurement(ShardGroupId(group), &name).await.expect("types are removed");
+            store.forget_measurement(ShardGroupId(group), &name).await.expect("failed to remove field types");
         }
     };
     match overlap {
@@ -221,7 +221,7 @@ async fn session(
         *now += 1;
         match operation {
             Operation::Write(points) => {
-                let outcomes = write(store, points, *now, *now).await.expect("written");
+                let outcomes = write(store, points, *now, *now).await.expect("write failed");
                 types.register(points);
                 let admitted = types.admitted(points);
                 let rejected: usize = outcomes.iter().map(|outcome| outcome.dropped as usize).sum();
@@ -231,8 +231,8 @@ async fn session(
             Operation::WriteChecked(points) => {
                 let mut writes = shard_writes(points, *now);
                 writes.iter_mut().for_each(|write| write.batch.set_checked());
-                register_types(store, &writes).await.expect("registered");
-                store.write(writes, *now).await.expect("written");
+                register_types(store, &writes).await.expect("failed to register fields");
+                store.write(writes, *now).await.expect("write failed");
                 types.register(points);
                 write_to(model, points);
             }
@@ -245,7 +245,7 @@ async fn session(
                 match overlap {
                     Overlap::WithDelete => {
                         // Each shard may order the write before or after the delete, but must not split it.
-                        let stored = read_all(store).await.expect("reads");
+                        let stored = read_all(store).await.expect("read failed");
                         let is_dropped = |point: &Point| point.measurement == *measurement;
                         let is_stored = |point: &&Point| {
                             let series = stored.get(&key(point.measurement, point.tag));
@@ -272,16 +272,16 @@ async fn session(
                     time,
                     version: None,
                 };
-                store.delete(request, *now).await.expect("deleted");
+                store.delete(request, *now).await.expect("delete failed");
                 delete_from(model, *measurement, *tag, time);
             }
             Operation::Wait(seconds) => {
                 *now += seconds * SECOND;
-                settle(store, *now).await.expect("settles");
+                settle(store, *now).await.expect("background work failed");
             }
             Operation::Crash => return SessionEnd::Crash,
             Operation::Restart(snapshot) => {
-                store.close(*snapshot).await.expect("closes");
+                store.close(*snapshot).await.expect("close failed");
                 return SessionEnd::Restart;
             }
         }
@@ -340,7 +340,7 @@ fn long_series_keep_the_last_value_of_any_type() {
 #[test]
 fn long_series_survive_all_compaction_levels() {
     let disk = SimDisk::new(3);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, write_and_compact(&store));
 }
 
@@ -357,27 +357,27 @@ async fn write_and_compact(store: &Store<SimDisk>) {
                 fields: vec![(0, (n + round) as u8), (1, round as u8)],
             })
             .collect();
-        write(store, &points, now, now).await.expect("written");
+        write(store, &points, now, now).await.expect("write failed");
         write_to(&mut model, &points);
         // Wait long enough for a snapshot, but not for a full compaction.
         now += 6 * SECOND;
-        settle(store, now).await.expect("settles");
+        settle(store, now).await.expect("background work failed");
     }
     let leveled = store.stats();
     assert!(
         leveled.snapshots >= 70 && leveled.compactions >= 8 && leveled.compactions_full == 0,
         "{leveled:?}"
     );
-    assert_eq!(normalized(read_all(store).await.expect("reads")), normalized(model.clone()));
+    assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model.clone()));
     let time = TimeRange::new(100, 140);
     let request = DeleteRequest { shards: shards(), measurement: None, series: None, time, version: None };
-    store.delete(request, now).await.expect("deleted");
+    store.delete(request, now).await.expect("delete failed");
     delete_from(&mut model, None, None, time);
     now += 20 * SECOND;
-    settle(store, now).await.expect("settles");
+    settle(store, now).await.expect("background work failed");
     let full = store.stats();
     assert!(full.compactions_full >= 2 && full.tombstones_now == 0 && full.tsm_files_now <= 4, "{full:?}");
-    assert_eq!(normalized(read_all(store).await.expect("reads")), normalized(model));
+    assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model));
 }
 
 /// A small block between large ones has no neighbor to merge with. Unless it is copied, every compaction
@@ -385,7 +385,7 @@ async fn write_and_compact(store: &Store<SimDisk>) {
 #[test]
 fn compaction_merges_only_adjacent_small_blocks() {
     let disk = SimDisk::new(4);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         let (mut model, mut now, mut time) = (Model::new(), SECOND, 1_000);
         let mut merged = Vec::new();
@@ -395,14 +395,14 @@ fn compaction_merges_only_adjacent_small_blocks() {
                     .map(|time| Point { measurement: 0, tag: 0, time, fields: vec![(1, time as u8)] })
                     .collect();
                 time += rows;
-                write(&store, &points, now, now).await.expect("written");
+                write(&store, &points, now, now).await.expect("write failed");
                 write_to(&mut model, &points);
                 // Wait long enough for a snapshot, but not for a full compaction.
                 now += 6 * SECOND;
-                settle(&store, now).await.expect("settles");
+                settle(&store, now).await.expect("background work failed");
             }
             now += 20 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
             let stats = store.stats();
             merged.push((
                 stats.compactions_full,
@@ -411,14 +411,14 @@ fn compaction_merges_only_adjacent_small_blocks() {
             ));
         }
         assert_eq!(merged, [(1, 3, 0), (2, 3 + 4, 2)]);
-        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model));
+        assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model));
     });
 }
 
 #[test]
 fn delete_does_not_touch_files_without_matching_series() {
     let disk = SimDisk::new(5);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     let dirs = || {
         let mut shards: BTreeMap<String, Vec<(String, Vec<u8>)>> = BTreeMap::new();
         for (path, bytes) in disk.files().into_iter().filter(|(path, _)| path.starts_with("data/")) {
@@ -430,8 +430,8 @@ fn delete_does_not_touch_files_without_matching_series() {
     run(&store, async {
         let point = |tag, time| Point { measurement: 0, tag, time, fields: vec![(0, 1)] };
         let points = [point(0, 5), point(1, 5), point(2, 5), point(0, 2_000), point(1, 2_000)];
-        write(&store, &points, SECOND, SECOND).await.expect("written");
-        settle(&store, 60 * SECOND).await.expect("settles");
+        write(&store, &points, SECOND, SECOND).await.expect("write failed");
+        settle(&store, 60 * SECOND).await.expect("background work failed");
         let before = dirs();
         for (value, changed) in [("absent", &[][..]), ("v2", &["data/1/10"])] {
             let series = TagFilter::Equal { name: b"t".to_vec(), value: value.into() };
@@ -442,12 +442,12 @@ fn delete_does_not_touch_files_without_matching_series() {
                 time: TimeRange::ALL,
                 version: None,
             };
-            store.delete(request, 61 * SECOND).await.expect("deleted");
+            store.delete(request, 61 * SECOND).await.expect("delete failed");
             let after = dirs();
             let differs = |dir: &&String| before.get(*dir) != after.get(*dir);
             assert_eq!(before.keys().filter(differs).collect::<Vec<_>>(), changed, "{value}");
         }
-        let remaining = normalized(read_all(&store).await.expect("reads"));
+        let remaining = normalized(read_all(&store).await.expect("read failed"));
         assert_eq!(remaining.len(), 2, "two series are left");
     });
 }

@@ -158,7 +158,7 @@ impl Replica<'_> {
 
     async fn check(&self, store: &Store<SimDisk>, after: &str) {
         let expected = self.expected();
-        let stored = scan(store, 0, false, 0).await.expect("reads");
+        let stored = scan(store, 0, false, 0).await.expect("read failed");
         assert_eq!(
             normalized(stored),
             expected,
@@ -172,7 +172,7 @@ impl Replica<'_> {
                 let time = if descending { series.keys().next_back() } else { series.keys().next() }.copied();
                 series.retain(|other, _| Some(*other) == time);
             }
-            let stored = scan(store, 0, descending, 1).await.expect("reads");
+            let stored = scan(store, 0, descending, 1).await.expect("read failed");
             assert_eq!(normalized(stored), first, "first or last rows after {after}, order {:?}", self.order);
         }
     }
@@ -192,7 +192,9 @@ impl Replica<'_> {
                     self.arrived +=
                         usize::from(matches!(step, Step::Arrive) && self.arrived < self.order.len());
                     let Some(&event) = self.order[..self.arrived].last() else { continue };
-                    deliver(store, &self.events[event], version(event), self.now).await.expect("accepted");
+                    deliver(store, &self.events[event], version(event), self.now)
+                        .await
+                        .expect("delivery failed");
                 }
                 Step::AdvanceWatermark => {
                     // The most recent event may still be delivered again.
@@ -201,11 +203,11 @@ impl Replica<'_> {
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
-                    settle(store, self.now).await.expect("settles");
+                    settle(store, self.now).await.expect("background work failed");
                 }
                 Step::Crash => return Some(true),
                 Step::Restart(snapshot) => {
-                    store.close(*snapshot).await.expect("closes");
+                    store.close(*snapshot).await.expect("close failed");
                     return Some(false);
                 }
             }
@@ -234,7 +236,7 @@ fn final_contents(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -
 fn compact_and_read(store: &Store<SimDisk>, now: u64) -> Model {
     run(store, async {
         store.set_watermark(STANDALONE_WATERMARK - 1);
-        settle(store, now + 20_000 * SECOND).await.expect("settles");
+        settle(store, now + 20_000 * SECOND).await.expect("background work failed");
         read_compacted(store).await
     })
 }
@@ -245,7 +247,7 @@ fn run_replica(replica: &mut Replica<'_>, steps: &[Step], seed: u64) -> Store<Si
     let steps: Vec<Step> = steps.iter().cloned().chain(rest).collect();
     let (mut steps, mut disk) = (steps.iter(), SimDisk::new(seed));
     loop {
-        let store = block_on(open(&disk, replica_options())).expect("opens");
+        let store = block_on(open(&disk, replica_options())).expect("open failed");
         let ended = run(&store, replica.run_steps(&store, &mut steps));
         match ended {
             Some(true) => disk = disk.crash(),
@@ -258,23 +260,24 @@ fn run_replica(replica: &mut Replica<'_>, steps: &[Step], seed: u64) -> Store<Si
 /// Returns the contents of a fully compacted store with no events in flight. Asserts that no versions or
 /// tombstones remain.
 async fn read_compacted(store: &Store<SimDisk>) -> Model {
-    for view in store.views(&shards()).await.expect("views") {
+    for view in store.views(&shards()).await.expect("failed to get shard views") {
         assert!(view.files.len() <= 1 && view.tombstones.is_empty());
         assert!(
             view.files.iter().all(|file| file.entry.versions.is_none()),
             "all versions must eventually be dropped"
         );
     }
-    normalized(scan(store, 0, false, 0).await.expect("reads"))
+    normalized(scan(store, 0, false, 0).await.expect("read failed"))
 }
 
 /// Copies the values with HLC timestamps in `since..=until` from one replica to another.
 fn repair(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
     for shard in shards() {
         let span = (since, 0)..(until + 1, 0);
-        let encoded_manifest = run(from, from.export_versions(shard, span, since, now)).expect("exports");
+        let encoded_manifest =
+            run(from, from.export_versions(shard, span, since, now)).expect("export failed");
         let manifest = transfer_files(from, to, shard, &encoded_manifest, now);
-        run(to, to.import_versions(shard, &manifest)).expect("imports");
+        run(to, to.import_versions(shard, &manifest)).expect("import failed");
     }
 }
 
@@ -286,15 +289,15 @@ fn transfer_files(
     encoded_manifest: &[u8],
     now: u64,
 ) -> Manifest {
-    let manifest = Manifest::from_bytes(encoded_manifest).expect("a manifest");
+    let manifest = Manifest::from_bytes(encoded_manifest).expect("failed to decode manifest");
     for file in &manifest.files {
         let read = run(from, from.read_export(shard, file.id, 0, file.bytes as usize, now));
-        let mut bytes = read.expect("reads");
+        let mut bytes = read.expect("read failed");
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         run(to, async {
-            to.put_part(shard, file.id, 0, &bytes).await.expect("part is written");
-            let fields = to.check_incoming(shard, file.id).await.expect("file is intact");
-            let known = to.register_fields(shard.group, fields).await.expect("registers");
+            to.put_part(shard, file.id, 0, &bytes).await.expect("failed to write file part");
+            let fields = to.check_incoming(shard, file.id).await.expect("intact file was rejected");
+            let known = to.register_fields(shard.group, fields).await.expect("failed to register fields");
             to.learn_fields(shard.group, &known);
         });
     }
@@ -307,32 +310,35 @@ fn transfer_files(
 fn imported_replica_survives_an_immediate_power_loss() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
-    let owner = block_on(open(&SimDisk::new(1), replica_options())).expect("opens");
-    let joining = block_on(open(&disk, replica_options())).expect("opens");
+    let owner = block_on(open(&SimDisk::new(1), replica_options())).expect("open failed");
+    let joining = block_on(open(&disk, replica_options())).expect("open failed");
     let mut model = Model::new();
     for time in 0..3 {
         apply(&mut model, &write(time));
-        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("accepted");
+        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("delivery failed");
     }
-    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("accepted");
+    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("delivery failed");
     owner.set_watermark(2_000);
     for shard in shards() {
-        let encoded_manifest = run(&owner, owner.export_files(shard, now)).expect("exports");
+        let encoded_manifest = run(&owner, owner.export_files(shard, now)).expect("export failed");
         let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
         run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
-            .expect("imports");
+            .expect("import failed");
     }
-    let reopened = block_on(open(&disk.crash(), replica_options())).expect("opens");
-    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("reads")), normalized(model));
+    let reopened = block_on(open(&disk.crash(), replica_options())).expect("open failed");
+    assert_eq!(
+        normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("read failed")),
+        normalized(model)
+    );
 }
 
 #[test]
 fn export_during_writes_contains_all_settled_rows() {
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
     let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
-    let owner = block_on(open(&disk, replica_options())).expect("opens");
+    let owner = block_on(open(&disk, replica_options())).expect("open failed");
     let write = async |at: u64| {
-        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("accepted");
+        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("delivery failed");
         owner.set_watermark(at + 1);
     };
     run(&owner, write(1));
@@ -342,32 +348,35 @@ fn export_during_writes_contains_all_settled_rows() {
             write(at).await;
         }
     };
-    let encoded_manifest = run(&owner, zip(owner.export_files(shard, now), writes)).0.expect("exports");
-    let joining = block_on(open(&SimDisk::new(2), replica_options())).expect("opens");
+    let encoded_manifest = run(&owner, zip(owner.export_files(shard, now), writes)).0.expect("export failed");
+    let joining = block_on(open(&SimDisk::new(2), replica_options())).expect("open failed");
     let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
     run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
-        .expect("imports");
+        .expect("import failed");
     let mut settled = Model::new();
     write_to(&mut settled, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
-    assert_eq!(normalized(run(&joining, scan(&joining, 0, false, 0)).expect("reads")), normalized(settled));
+    assert_eq!(
+        normalized(run(&joining, scan(&joining, 0, false, 0)).expect("read failed")),
+        normalized(settled)
+    );
 }
 
 #[test]
 fn returning_shard_does_not_replay_its_old_wal_entries() {
     let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
-    let store = block_on(open(&disk, replica_options())).expect("opens");
-    run(&store, deliver(&store, &write, version(0), now)).expect("accepted");
+    let store = block_on(open(&disk, replica_options())).expect("open failed");
+    run(&store, deliver(&store, &write, version(0), now)).expect("delivery failed");
     for shard in shards() {
-        run(&store, store.drop_shard(shard)).expect("shard is dropped");
+        run(&store, store.drop_shard(shard)).expect("failed to drop shard");
         store.set_joining([shard.shard].into_iter().collect());
         // The other replica has since deleted the row and pruned the tombstone.
         let copy = Manifest::default();
         run(&store, store.import_replica(shard, &copy, &[store.replay_position(shard)], now))
-            .expect("imports");
+            .expect("import failed");
     }
-    let reopened = block_on(open(&disk.crash(), replica_options())).expect("opens");
-    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("reads")), Model::new());
+    let reopened = block_on(open(&disk.crash(), replica_options())).expect("open failed");
+    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("read failed")), Model::new());
 }
 
 proptest! {
@@ -413,7 +422,8 @@ proptest! {
             let store = run_replica(&mut replica, &steps[at], seed);
             run(&store, async {
                 store.set_watermark(since);
-                settle(&store, replica.now + waits[at] * 20_000 * SECOND).await.expect("settles");
+                let until_ns = replica.now + waits[at] * 20_000 * SECOND;
+                settle(&store, until_ns).await.expect("background work failed");
             });
             (store, (since, until), replica.now + 20_000 * SECOND)
         });
@@ -441,7 +451,7 @@ fn repair_includes_rows_whose_versions_were_dropped() {
         let store = run_replica(&mut replica, &steps[at], 1);
         run(&store, async {
             store.set_watermark(first_missing);
-            settle(&store, replica.now + at as u64 * 20_000 * SECOND).await.expect("settles");
+            settle(&store, replica.now + at as u64 * 20_000 * SECOND).await.expect("background work failed");
         });
         (store, replica.now + 20_000 * SECOND)
     });
@@ -457,34 +467,34 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     let assert_value = async |store: &Store<SimDisk>, seed| {
         let mut expected = Model::new();
         apply(&mut expected, &write(seed));
-        assert_eq!(scan(store, 0, false, 0).await.expect("reads"), expected);
+        assert_eq!(scan(store, 0, false, 0).await.expect("read failed"), expected);
     };
     let (disk, mut now) = (SimDisk::new(1), SECOND);
-    let store = block_on(open(&disk, replica_options())).expect("opens");
+    let store = block_on(open(&disk, replica_options())).expect("open failed");
     run(&store, async {
         for (clock, winner) in [(30, 30), (20, 30), (10, 30)] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
+            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("delivery failed");
             assert_value(&store, winner).await;
             now += 6 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
             assert_value(&store, winner).await;
         }
         store.set_watermark(STANDALONE_WATERMARK);
         for clock in [40, 50] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
+            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("delivery failed");
             assert_value(&store, clock).await;
             now += 6 * SECOND;
-            settle(&store, now).await.expect("settles");
+            settle(&store, now).await.expect("background work failed");
             assert_value(&store, clock).await;
         }
     });
     let store =
         block_on(open(&disk.crash(), StoreOptions { watermark: STANDALONE_WATERMARK, ..replica_options() }))
-            .expect("opens");
+            .expect("open failed");
     run(&store, async {
-        deliver(&store, &write(60), (60, 1), now).await.expect("accepted");
+        deliver(&store, &write(60), (60, 1), now).await.expect("delivery failed");
         assert_value(&store, 60).await;
-        settle(&store, now + 20_000 * SECOND).await.expect("settles");
+        settle(&store, now + 20_000 * SECOND).await.expect("background work failed");
         assert_eq!(read_compacted(&store).await.len(), 1);
         assert_value(&store, 60).await;
     });
@@ -498,24 +508,24 @@ fn replayed_late_delete_keeps_newer_rows() {
     let write = |nth: i64| Event::Write((40 * nth..40 * (nth + 1)).map(point).collect());
     let options = || StoreOptions { watermark: 0, ..options(0, &[0]) };
     let (disk, mut now, mut expected) = (SimDisk::new(1), SECOND, Model::new());
-    let store = block_on(open(&disk, options())).expect("opens");
+    let store = block_on(open(&disk, options())).expect("open failed");
     run(&store, async {
         for nth in 0..8 {
-            deliver(&store, &write(nth), (30 + nth as u64, 1), now).await.expect("accepted");
+            deliver(&store, &write(nth), (30 + nth as u64, 1), now).await.expect("delivery failed");
             apply(&mut expected, &write(nth));
             now += 6 * SECOND;
             // A single step only takes the snapshot. The eight files are compacted in a later step.
-            store.background_step(now, 64 << 10).await.expect("a step");
+            store.background_step(now, 64 << 10).await.expect("background step failed");
         }
-        deliver(&store, &write(8), (50, 1), now).await.expect("accepted");
+        deliver(&store, &write(8), (50, 1), now).await.expect("delivery failed");
         apply(&mut expected, &write(8));
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
-        deliver(&store, &delete, (20, 1), now).await.expect("accepted");
+        deliver(&store, &delete, (20, 1), now).await.expect("delivery failed");
         store.set_watermark(60);
-        settle(&store, now).await.expect("settles");
+        settle(&store, now).await.expect("background work failed");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
-        assert_eq!(scan(&store, 0, false, 0).await.expect("reads"), expected);
+        assert_eq!(scan(&store, 0, false, 0).await.expect("read failed"), expected);
     });
-    let store = block_on(open(&disk.crash(), options())).expect("opens");
-    assert_eq!(run(&store, scan(&store, 0, false, 0)).expect("reads"), expected);
+    let store = block_on(open(&disk.crash(), options())).expect("open failed");
+    assert_eq!(run(&store, scan(&store, 0, false, 0)).expect("read failed"), expected);
 }

@@ -16,15 +16,15 @@ const SHARD: &str = "data/1/10";
 const MINUTE: u64 = 60 * SECOND;
 
 fn open_store(disk: &SimDisk) -> Store<SimDisk> {
-    block_on(open(disk, options(0, &[0]))).expect("opens")
+    block_on(open(disk, options(0, &[0]))).expect("open failed")
 }
 
 /// Writes a point at the start of a minute, reads everything, and runs the background work of that minute.
 async fn write_in_minute(store: &Store<SimDisk>, minute: u64) {
     let point = Point { measurement: 0, tag: 0, time: minute as i64, fields: vec![(0, 1)] };
-    write(store, &[point], minute, minute * MINUTE).await.expect("written");
+    write(store, &[point], minute, minute * MINUTE).await.expect("write failed");
     run_background_until(store, minute * MINUTE, (minute + 1) * MINUTE).await;
-    read_all(store).await.expect("reads");
+    read_all(store).await.expect("read failed");
 }
 
 fn files_in(disk: &SimDisk, directory: &str) -> Vec<String> {
@@ -33,7 +33,7 @@ fn files_in(disk: &SimDisk, directory: &str) -> Vec<String> {
 }
 
 async fn has_shard_directory(disk: &SimDisk) -> bool {
-    disk.list("data/1").await.expect("lists").iter().any(|entry| entry.name == "10")
+    disk.list("data/1").await.expect("list failed").iter().any(|entry| entry.name == "10")
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn files_are_closed_before_they_are_removed() {
             write_in_minute(&store, minute).await;
         }
         assert!(store.stats().compactions > 0);
-        store.drop_shard(shards()[0]).await.expect("dropped");
+        store.drop_shard(shards()[0]).await.expect("failed to drop shard");
         assert!(!has_shard_directory(&disk).await);
     });
     assert_eq!(disk.removed_while_open(), [""; 0]);
@@ -57,10 +57,10 @@ fn a_dropped_shard_is_removed_after_its_last_query() {
     let store = open_store(&disk);
     run(&store, async {
         write_in_minute(&store, 1).await;
-        let views = store.views(&shards()).await.expect("reads");
-        store.drop_shard(shards()[0]).await.expect("dropped");
+        let views = store.views(&shards()).await.expect("read failed");
+        store.drop_shard(shards()[0]).await.expect("failed to drop shard");
         run_background_until(&store, 2 * MINUTE, 3 * MINUTE).await;
-        assert_eq!(read_views(&views).await.expect("reads").len(), 1);
+        assert_eq!(read_views(&views).await.expect("read failed").len(), 1);
         drop(views);
         run_background_until(&store, 3 * MINUTE, 4 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
@@ -76,9 +76,9 @@ fn directory_is_removed_once_hidden_nfs_files_are_gone() {
         write_in_minute(&store, 1).await;
         let hidden = format!("{SHARD}/.nfs000000000001");
         disk.put_file(&hidden, vec![1]);
-        store.drop_shard(shards()[0]).await.expect("dropped");
+        store.drop_shard(shards()[0]).await.expect("failed to drop shard");
         assert_eq!(files_in(&disk, SHARD), [".nfs000000000001"]);
-        disk.remove_file(&hidden).await.expect("removed");
+        disk.remove_file(&hidden).await.expect("remove failed");
         run_background_until(&store, 2 * MINUTE, 3 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
     });
@@ -99,7 +99,7 @@ fn failed_removals_are_retried_without_blocking_writes() {
         assert_eq!((files_in(&disk, SHARD).len(), files_in(&disk, "wal/0").len()), (2, 1));
 
         disk.fail_removals(true);
-        store.drop_shard(shards()[0]).await.expect("dropped");
+        store.drop_shard(shards()[0]).await.expect("failed to drop shard");
         assert_eq!(store.check_writable().await, Ok(()));
         disk.fail_removals(false);
         run_background_until(&store, 5 * MINUTE, 6 * MINUTE).await;
@@ -126,10 +126,10 @@ fn failed_removal_does_not_mask_a_failed_write() {
     let disk = SimDisk::new(1);
     let store = open_store(&disk);
     run(&store, async {
-        store.write(vec![large_write()], SECOND).await.expect("written");
+        store.write(vec![large_write()], SECOND).await.expect("write failed");
         disk.fail_write(0);
         disk.fail_removals(true);
-        let error = settle(&store, MINUTE).await.expect_err("the snapshot fails");
+        let error = settle(&store, MINUTE).await.expect_err("the snapshot did not fail");
         assert!(error.is_failed_write() && store.read_only_error().is_some(), "{error}");
     });
 }
@@ -146,7 +146,7 @@ fn leftovers_that_cannot_be_removed_do_not_prevent_startup() {
     disk.fail_removals(true);
     let store = open_store(&disk);
     run(&store, async {
-        store.sweep(&live()).await.expect("sweeps");
+        store.sweep(&live()).await.expect("sweep failed");
         write_in_minute(&store, 2).await;
     });
 }
@@ -160,7 +160,7 @@ fn unremovable_temp_file_does_not_block_a_snapshot() {
     run(&store, write_in_minute(&store, 1));
     assert!(files_in(&disk, SHARD).contains(&"000000001.tsm".to_owned()));
     let store = open_store(&disk.crash());
-    assert_eq!(run(&store, read_all(&store)).expect("reads").len(), 1);
+    assert_eq!(run(&store, read_all(&store)).expect("read failed").len(), 1);
 }
 
 /// Returns metadata in which only the test shard is live.
@@ -196,11 +196,11 @@ fn foreign_files_survive_startup_compaction_and_drops() {
     foreign.iter().chain(&own).for_each(|path| disk.put_file(path, vec![1]));
     let store = open_store(&disk);
     run(&store, async {
-        store.sweep(&live()).await.expect("sweeps");
+        store.sweep(&live()).await.expect("sweep failed");
         for minute in 1..4 {
             write_in_minute(&store, minute).await;
         }
-        store.drop_shard(shards()[0]).await.expect("dropped");
+        store.drop_shard(shards()[0]).await.expect("failed to drop shard");
     });
     let mut remaining: Vec<String> = disk.files().into_iter().map(|(path, _)| path).collect();
     remaining.retain(|path| {
@@ -223,7 +223,7 @@ fn the_files_of_a_shard_without_a_manifest_are_kept() {
         );
         earlier_files
             .extend(files.into_iter().filter(|(path, _)| path.ends_with(".tsm")).map(|(_, bytes)| bytes));
-        block_on(disk.remove_file(&format!("{SHARD}/manifest"))).expect("removed");
+        block_on(disk.remove_file(&format!("{SHARD}/manifest"))).expect("remove failed");
         disk = disk.kill();
     }
     assert_eq!(earlier_files.len(), 3);

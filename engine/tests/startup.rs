@@ -25,10 +25,10 @@ fn points(seed: u8) -> Vec<Point> {
 fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
     let disk = SimDisk::new(seed);
     let mut model = Model::new();
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         for seed in 0..writes {
-            write(&store, &points(seed), u64::from(seed), SECOND).await.expect("written");
+            write(&store, &points(seed), u64::from(seed), SECOND).await.expect("write failed");
             write_to(&mut model, &points(seed));
         }
     });
@@ -39,17 +39,17 @@ fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
 fn writes_during_deferred_replay_win_over_replayed_rows() {
     let (mut disk, mut model) = with_wal(1, 60);
     for restart in 10..14 {
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         run(&store, async {
             assert_eq!(store.stats().cache_rows_now, 0, "replay has not started yet");
             for seed in [restart, restart + 10] {
-                write(&store, &points(seed), 100, SECOND).await.expect("written");
+                write(&store, &points(seed), 100, SECOND).await.expect("write failed");
                 write_to(&mut model, &points(seed));
             }
             assert!(store.stats().backlog_bytes_now > 0, "writes queue behind the replay");
             if restart % 2 == 0 {
                 assert_eq!(
-                    normalized(read_all(&store).await.expect("reads")),
+                    normalized(read_all(&store).await.expect("read failed")),
                     normalized(model.clone()),
                     "restart {restart}"
                 );
@@ -58,19 +58,19 @@ fn writes_during_deferred_replay_win_over_replayed_rows() {
         });
         disk = disk.crash();
     }
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
-        settle(&store, 60 * SECOND).await.expect("settles");
-        assert_eq!(normalized(read_all(&store).await.expect("reads")), normalized(model), "in files");
+        settle(&store, 60 * SECOND).await.expect("background work failed");
+        assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model), "in files");
     });
 }
 
 #[test]
 fn delete_applies_to_rows_in_the_backlog() {
     let (disk, _) = with_wal(2, 3);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
-        write(&store, &points(50), 100, SECOND).await.expect("written");
+        write(&store, &points(50), 100, SECOND).await.expect("write failed");
         let everything = DeleteRequest {
             shards: shards(),
             measurement: None,
@@ -78,11 +78,11 @@ fn delete_applies_to_rows_in_the_backlog() {
             time: TimeRange::ALL,
             version: None,
         };
-        store.delete(everything, SECOND).await.expect("deleted");
-        assert!(normalized(read_all(&store).await.expect("reads")).is_empty());
+        store.delete(everything, SECOND).await.expect("delete failed");
+        assert!(normalized(read_all(&store).await.expect("read failed")).is_empty());
     });
-    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-    assert!(normalized(run(&store, read_all(&store)).expect("reads")).is_empty(), "after a power cut");
+    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
+    assert!(normalized(run(&store, read_all(&store)).expect("read failed")).is_empty(), "after a power loss");
 }
 
 #[test]
@@ -92,11 +92,11 @@ fn wal_larger_than_the_caches_is_flushed_during_replay() {
         let mut small = options(0, &[0]);
         small.pools.write_bytes = write_bytes;
         let disk = disk.crash();
-        let store = block_on(open(&disk, small)).expect("opens");
+        let store = block_on(open(&disk, small)).expect("open failed");
         assert_eq!(store.stats().snapshots, 0, "replay has not started yet");
         run(&store, async {
             assert_eq!(
-                normalized(read_all(&store).await.expect("reads")),
+                normalized(read_all(&store).await.expect("read failed")),
                 normalized(model.clone()),
                 "{write_bytes} bytes"
             );
@@ -106,20 +106,20 @@ fn wal_larger_than_the_caches_is_flushed_during_replay() {
             "no snapshot with a pool of {write_bytes} bytes"
         );
         // The flushed files and the remaining WAL together must still contain every row.
-        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
-        let stored = run(&store, read_all(&store)).expect("reads");
-        assert_eq!(normalized(stored), normalized(model.clone()), "{write_bytes} bytes, after a power cut");
+        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
+        let stored = run(&store, read_all(&store)).expect("read failed");
+        assert_eq!(normalized(stored), normalized(model.clone()), "{write_bytes} bytes, after a power loss");
     }
 }
 
 #[test]
 fn shutdown_right_after_startup_flushes_everything() {
     let (disk, model) = with_wal(4, 5);
-    let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    run(&store, store.close(true)).expect("closes");
-    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
+    let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
+    run(&store, store.close(true)).expect("close failed");
+    let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
     assert_eq!(store.stats().backlog_bytes_now, 0, "nothing to replay");
-    assert_eq!(normalized(run(&store, read_all(&store)).expect("reads")), normalized(model));
+    assert_eq!(normalized(run(&store, read_all(&store)).expect("read failed")), normalized(model));
 }
 
 #[test]
@@ -129,10 +129,10 @@ fn corruption_during_deferred_replay_fails_reads() {
         .files()
         .into_iter()
         .find(|(path, bytes)| path.starts_with("wal/") && bytes.iter().any(|byte| *byte != 0));
-    let (path, bytes) = segment.expect("a segment with records");
-    let end = bytes.iter().rposition(|byte| *byte != 0).expect("a record");
+    let (path, bytes) = segment.expect("no WAL segment has records");
+    let end = bytes.iter().rposition(|byte| *byte != 0).expect("segment is empty");
     for at in (0..end).step_by(end / 30) {
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         disk.flip_bits(&path, at, 4);
         match run(&store, read_all(&store)) {
             // The flipped bit was in padding.

@@ -30,8 +30,8 @@ fn killed_store() -> (SimDisk, Model) {
     let disk = SimDisk::new(3);
     let history = RefCell::new(History::default());
     block_on(async {
-        let store = open(&disk, options(0, &[0])).await.expect("opens");
-        with_commit_loop(&store, workload(&store, &history)).await.expect("workload completes");
+        let store = open(&disk, options(0, &[0])).await.expect("open failed");
+        with_commit_loop(&store, workload(&store, &history)).await.expect("workload failed");
     });
     let mut contents = valid_states(&history.borrow());
     assert_eq!(contents.len(), 2, "expected states with and without the unacknowledged operation");

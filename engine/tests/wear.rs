@@ -8,7 +8,8 @@ use tidemark_engine::store::{Store, StoreOptions};
 use crate::support::{Point, SECOND, open, read_all, run, run_background_until, shards, write};
 
 fn open_with_defaults(disk: &SimDisk) -> Store<SimDisk> {
-    block_on(open(disk, StoreOptions { shards: shards(), ..StoreOptions::new(0, 256 << 20) })).expect("opens")
+    block_on(open(disk, StoreOptions { shards: shards(), ..StoreOptions::new(0, 256 << 20) }))
+        .expect("open failed")
 }
 
 /// Returns a point for each of `series` series, in up to two shards.
@@ -25,7 +26,7 @@ fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
     let record_bytes = run(&store, async {
         for request in 1..=requests {
             let now = request * interval_s * SECOND;
-            write(&store, &points(series, request), now, now).await.expect("written");
+            write(&store, &points(series, request), now, now).await.expect("write failed");
             run_background_until(&store, now, now + interval_s * SECOND).await;
         }
         (store.stats().wal_bytes / requests).next_multiple_of(BLOCK_BYTES as u64)
@@ -36,7 +37,7 @@ fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
         "{series} series every {interval_s} s: {per_request} bytes for a record of {record_bytes}"
     );
     let store = open_with_defaults(&disk.crash());
-    let stored = run(&store, read_all(&store)).expect("reads");
+    let stored = run(&store, read_all(&store)).expect("read failed");
     assert_eq!(stored.values().map(|rows| rows.len() as u64).sum::<u64>(), u64::from(series) * requests);
 }
 
@@ -63,7 +64,7 @@ fn slow_sender_keeps_the_wal_short() {
     run(&store, async {
         for request in 1..=7000 {
             let now = request * 10 * SECOND;
-            write(&store, &points(1, request), now, now).await.expect("written");
+            write(&store, &points(1, request), now, now).await.expect("write failed");
             run_background_until(&store, now, now + 10 * SECOND).await;
             assert!(store.stats().wal_bytes_now <= 20 << 20, "after {request} requests");
         }
@@ -78,7 +79,7 @@ fn bulk_load_uses_spares_and_is_compacted_within_seconds() {
         for request in 0..400 {
             let mut points: Vec<Point> = (0..4).flat_map(|step| points(200, 4 * request + step)).collect();
             points.iter_mut().for_each(|point| point.fields.push((2, 39)));
-            write(&store, &points, SECOND, SECOND).await.expect("written");
+            write(&store, &points, SECOND, SECOND).await.expect("write failed");
             had_spare |= store.stats().wal_spares_now > 0;
         }
         assert!(had_spare, "{:?}", store.stats());
@@ -95,11 +96,11 @@ fn digest_request_flushes_a_small_shard_within_seconds() {
         for hour in 1..=3 {
             let now = hour * 3600 * SECOND;
             run_background_until(&store, now - 3599 * SECOND, now).await;
-            write(&store, &points(1, hour), now, now).await.expect("written");
+            write(&store, &points(1, hour), now, now).await.expect("write failed");
         }
         let now = 3 * 3600 * SECOND;
-        assert!(store.digest(shards()[2]).await.expect("reads").is_none());
+        assert!(store.digest(shards()[2]).await.expect("read failed").is_none());
         run_background_until(&store, now, now + 12 * SECOND).await;
-        assert!(store.digest(shards()[2]).await.expect("reads").is_some());
+        assert!(store.digest(shards()[2]).await.expect("read failed").is_some());
     });
 }

@@ -17,9 +17,9 @@ pub(super) struct CacheInput {
     index: Rc<RefCell<ActiveIndex>>,
     sealed: Rc<RefCell<Cache>>,
     sorted: Rc<Vec<SeriesPosition>>,
-    /// Index in `sorted` of the series after the current one.
+    /// Index in `sorted_series` of the series after the current one.
     at: usize,
-    /// The current series' key and read position. `walk` is `None` if there is no current series.
+    /// The current series' key and read position. `cursor` is `None` if there is no current series.
     key: Vec<u8>,
     walk: Option<RowCursor>,
     /// Rows that have been read but not yet returned.

@@ -16,7 +16,7 @@
 //!             zigzag min time, zigzag max time
 //!     varint  tombstone count; per tombstone: predicate, varint file count, delta-encoded varint file IDs
 //!     varint  WAL count; per WAL: varint ID, varint last sequence number contained in the files
-//! version section (format 2 only; a version is varint clock, varint node)
+//! version section (format 2 only; a version is varint HLC timestamp, varint node ID)
 //!     per file: u8 has versions, [min version, max version], floor version
 //!     watermark version
 //! ```
@@ -298,7 +298,10 @@ mod tests {
             for bit in 0..8 {
                 let mut changed = bytes.clone();
                 changed[at] ^= 1 << bit;
-                assert!(Manifest::from_bytes(&changed).is_err(), "bit {bit} of byte {at}");
+                assert!(
+                    Manifest::from_bytes(&changed).is_err(),
+                    "flip of bit {bit} in byte {at} was not detected"
+                );
             }
         }
     }

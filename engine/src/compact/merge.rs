@@ -82,7 +82,7 @@ impl VersionFilter {
     fn apply(&self, rows: &mut Rows) {
         match self {
             Self::All(obsolete_versions) => rows.strip_versions(obsolete_versions),
-            Self::Within { span, watermark: settled } => rows.retain_versions(span, *settled),
+            Self::Within { span, watermark } => rows.retain_versions(span, *watermark),
         }
     }
 }
@@ -113,8 +113,8 @@ pub struct Merge<D: Disk> {
 }
 
 impl<D: Disk> Merge<D> {
-    /// Starts merging `files` (oldest first) into a new file at `path`. The output is added to the block
-    /// cache `blocks`, and memory is charged to `pool`.
+    /// Starts merging `files` (oldest first) into a new file at `path`. The output is added to `block_cache`,
+    /// and memory is charged to `pool`.
     #[expect(clippy::too_many_arguments, reason = "the arguments all have distinct types")]
     pub async fn start(
         disk: &D,
@@ -173,7 +173,7 @@ impl<D: Disk> Merge<D> {
         self.cache = Some(cache);
     }
 
-    /// Merges about `budget` bytes of input and returns whether more remains. Fails with [`Error::Full`] if
+    /// Merges about `budget_bytes` of input and returns whether more remains. Fails with [`Error::Full`] if
     /// the pool is too small for this many files.
     pub async fn step(&mut self, budget: u64, pace: &YieldBudget) -> Result<bool> {
         let until = self.counts.bytes_read + budget;
@@ -264,8 +264,8 @@ impl<D: Disk> Merge<D> {
         let cache = self.cache.as_ref().map(CacheInput::versions);
         let versions = || metas.clone().map(|meta| (meta.version_min, meta.version_max)).chain(cache);
         let version_min = versions().map(|(min, _)| min).min().unwrap_or_default();
-        let assigned_version = if let VersionFilter::Within { watermark: settled, .. } = self.version_filter {
-            predecessor(settled)
+        let assigned_version = if let VersionFilter::Within { watermark, .. } = self.version_filter {
+            predecessor(watermark)
         } else {
             (0, 0)
         };
@@ -332,8 +332,8 @@ impl<D: Disk> Merge<D> {
         earliest_part(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
     }
 
-    /// Copies the next block of `parts[at]` to the output, or decodes and buffers its rows. `cached` is the
-    /// timestamp of the next row in the cache.
+    /// Copies the next block of `parts[at]` to the output, or decodes and buffers its rows.
+    /// `next_cached_time` is the timestamp of the next row in the cache.
     async fn merge_block(
         &mut self,
         parts: &mut [InputSeries],

@@ -9,7 +9,7 @@
 //! late. Its tombstone is therefore retained, even without files, until no such rows can arrive.
 //!
 //! ```text
-//! predicate   u8 flags (1: has measurement, 2: has version); [varint length, name]; [u64 clock, u64 node];
+//! predicate   u8 flags (1: has measurement, 2: has version); [varint length, name]; [u64 HLC, u64 node ID];
 //!             u8 has filter, [filter]; zigzag start, zigzag end
 //! ```
 
@@ -207,7 +207,7 @@ mod tests {
     fn predicate_round_trips_and_bad_bytes_never_panic() {
         let mut bytes = Vec::new();
         predicate().put(&mut bytes);
-        assert_eq!(predicate_from_bytes(&bytes).expect("valid"), predicate());
+        assert_eq!(predicate_from_bytes(&bytes).expect("decode failed"), predicate());
         for length in 0..bytes.len() {
             assert!(predicate_from_bytes(&bytes[..length]).is_err());
             let mut changed = bytes.clone();
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn tombstone_masks_only_matching_series_and_files() {
-        let tombstones = [Rc::new(Tombstone::new(predicate(), vec![3, 7]).expect("compiles"))];
+        let tombstones = [Rc::new(Tombstone::new(predicate(), vec![3, 7]).expect("invalid predicate"))];
         let hit = SeriesKey::build(b"c pu", &[(b"host", b"zz")]).0;
         let other = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;
         assert_eq!(
@@ -228,7 +228,10 @@ mod tests {
             [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)) }]
         );
         assert_eq!(masks(&tombstones, 6, &hit).count() + masks(&tombstones, 7, &other).count(), 0);
-        assert_eq!(tombstones[0].without_files(&[3]).expect("compiles").expect("one left").files, [7]);
-        assert!(tombstones[0].without_files(&[3, 7]).expect("compiles").is_none());
+        assert_eq!(
+            tombstones[0].without_files(&[3]).expect("invalid predicate").expect("no files remain").files,
+            [7]
+        );
+        assert!(tombstones[0].without_files(&[3, 7]).expect("invalid predicate").is_none());
     }
 }

@@ -167,21 +167,23 @@ mod tests {
 
     #[test]
     fn file_round_trips_without_an_executor() {
-        let dir = tempfile::tempdir().expect("create temp dir");
+        let dir = tempfile::tempdir().expect("failed to create temp dir");
         let disk = BlockingDisk::new(dir.path());
         block_on(async {
-            disk.create_dir_all("a/b").await.expect("create directory");
-            let mut writer =
-                TsmWriter::create(&disk, "a/b/1.tsm", Temperature::Hot).await.expect("create writer");
-            writer.begin_series(b"m").expect("in order");
+            disk.create_dir_all("a/b").await.expect("failed to create directory");
+            let mut writer = TsmWriter::create(&disk, "a/b/1.tsm", Temperature::Hot)
+                .await
+                .expect("failed to create writer");
+            writer.begin_series(b"m").expect("series is out of order");
             let field = writer.field(b"v", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7, 8]), present: None };
-            writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("written");
-            writer.finish((0, 0), (0, 0)).await.expect("finished").expect("a file");
-            assert_eq!(disk.list("a/b").await.expect("listed").len(), 1);
-            let reader = TsmReader::open(&disk, "a/b/1.tsm", BlockCache::new(0)).await.expect("opened");
-            let series = reader.uncached_cursor().next().await.expect("read").expect("a series");
-            let rows = reader.read_block(&series.blocks[0], ColumnSelection::All).await.expect("read");
+            writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("write failed");
+            writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");
+            assert_eq!(disk.list("a/b").await.expect("list failed").len(), 1);
+            let reader = TsmReader::open(&disk, "a/b/1.tsm", BlockCache::new(0)).await.expect("open failed");
+            let series =
+                reader.uncached_cursor().next().await.expect("read failed").expect("file has no series");
+            let rows = reader.read_block(&series.blocks[0], ColumnSelection::All).await.expect("read failed");
             assert_eq!((rows.times, rows.columns), (vec![1, 2], vec![(field, column)]));
         });
     }

@@ -44,7 +44,7 @@ impl AlignedBuffer {
             return;
         }
         self.grow_to(self.len + bytes.len());
-        let memory = self.memory.as_mut().expect("BUG: buffer was just allocated");
+        let memory = self.memory.as_mut().expect("BUG: buffer has no memory after grow_to");
         // SAFETY: the capacity covers `len + bytes.len()`, and `bytes` cannot overlap this buffer.
         unsafe { memory.as_mut_ptr().add(self.len).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         self.len += bytes.len();
@@ -54,7 +54,7 @@ impl AlignedBuffer {
     pub fn resize(&mut self, len: usize) {
         if len > self.len {
             self.grow_to(len);
-            let memory = self.memory.as_mut().expect("BUG: buffer was just allocated");
+            let memory = self.memory.as_mut().expect("BUG: buffer has no memory after grow_to");
             // SAFETY: the capacity is at least `len`.
             unsafe { memory.as_mut_ptr().add(self.len).write_bytes(0, len - self.len) };
         }
@@ -148,7 +148,7 @@ mod tests {
         let mut buffer = AlignedBuffer::with_capacity(10 * BLOCK_BYTES);
         buffer.extend_from_slice(b"some bytes");
         buffer.pad();
-        let shared = buffer.into_shared().expect("buffer is not empty");
+        let shared = buffer.into_shared().expect("buffer is empty");
         assert_eq!(shared.len(), BLOCK_BYTES);
         let held = Rc::clone(&shared);
         assert!(AlignedBuffer::from_shared(shared).is_empty(), "a write still holds the memory");

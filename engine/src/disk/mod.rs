@@ -54,7 +54,7 @@ pub trait Disk: Clone + 'static {
     /// Removes a file. Succeeds if the file does not exist.
     async fn remove_file(&self, path: &str) -> Result<()>;
     /// Removes an empty directory. Succeeds if it does not exist. There is no recursive removal; see
-    /// [`remove_own_files`].
+    /// [`remove_engine_files`].
     async fn remove_dir(&self, path: &str) -> Result<()>;
     /// Creates a directory and its parents, and makes them durable. Existing directories are synced too,
     /// because another core may have just created them.

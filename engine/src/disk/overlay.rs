@@ -99,31 +99,33 @@ mod tests {
 
     #[test]
     fn overlay_shows_changes_without_modifying_the_base() {
-        let (root, changes) =
-            (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
+        let (root, changes) = (
+            tempfile::tempdir().expect("failed to create temp dir"),
+            tempfile::tempdir().expect("failed to create temp dir"),
+        );
         for (path, text) in [("a/1", "one"), ("a/2", "two"), ("a/3", "three"), ("b/1", "x")] {
-            std::fs::create_dir_all(root.path().join(path).parent().expect("path has a parent"))
-                .expect("create directory");
-            std::fs::write(root.path().join(path), text).expect("written");
+            std::fs::create_dir_all(root.path().join(path).parent().expect("path has no parent"))
+                .expect("failed to create directory");
+            std::fs::write(root.path().join(path), text).expect("write failed");
         }
         let disk = BlockingDisk::new(root.path()).with_overlay(changes.path());
         block_on(async {
             let names = async |path| {
-                let entries = disk.list(path).await.expect("listed");
+                let entries = disk.list(path).await.expect("list failed");
                 entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>().join(" ")
             };
             let read = async |path| {
                 let file = disk.open(path, OpenMode::Read).await.ok()?;
-                Some(String::from_utf8_lossy(&file.read_at(0, 5).await.expect("read")).into_owned())
+                Some(String::from_utf8_lossy(&file.read_at(0, 5).await.expect("read failed")).into_owned())
             };
-            disk.remove_file("a/1").await.expect("removed");
-            disk.rename("a/2", "a/4").await.expect("renamed");
-            disk.remove_dir("b").await.expect("removed");
-            disk.create_dir_all("b").await.expect("create directory");
-            let file = disk.open("a/3", OpenMode::Write).await.expect("opened");
+            disk.remove_file("a/1").await.expect("remove failed");
+            disk.rename("a/2", "a/4").await.expect("rename failed");
+            disk.remove_dir("b").await.expect("remove failed");
+            disk.create_dir_all("b").await.expect("failed to create directory");
+            let file = disk.open("a/3", OpenMode::Write).await.expect("open failed");
             let mut buffer = AlignedBuffer::new();
             buffer.extend_from_slice(&[b'z'; BLOCK_BYTES]);
-            file.write_at(BLOCK_BYTES as u64, buffer).await.expect("written");
+            file.write_at(BLOCK_BYTES as u64, buffer).await.expect("write failed");
             assert_eq!((names("a").await.as_str(), names("b").await.as_str()), ("3 4", ""));
             assert_eq!(
                 read("a/3").await.as_deref(),
@@ -133,7 +135,8 @@ mod tests {
             assert_eq!(read("a/4").await.as_deref(), Some("two"));
             assert_eq!((read("a/1").await, read("a/2").await, read("b/1").await), (None, None, None));
         });
-        let read_base = |path| std::fs::read_to_string(root.path().join(path)).expect("base file exists");
+        let read_base =
+            |path| std::fs::read_to_string(root.path().join(path)).expect("failed to read base file");
         assert_eq!(
             [read_base("a/1"), read_base("a/2"), read_base("a/3"), read_base("b/1")],
             ["one", "two", "three", "x"]

@@ -11,7 +11,8 @@ pub enum RemovalOutcome {
     ForeignFilesRemain,
 }
 
-/// Removes the files in `directory` whose names match `is_own`, and then the directory if it is empty.
+/// Removes the files in `directory` whose names match `is_engine_file`, and then the directory if it is
+/// empty.
 ///
 /// The call can be retried after an error. It fails with `ENOTEMPTY` while the file system retains a removed
 /// file that is still open.

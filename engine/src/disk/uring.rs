@@ -4,9 +4,9 @@
 //!    file system rejects O_DIRECT, files are buffered, with the same guarantees.
 //! 2. [`OpenMode::WriteDurable`] uses O_DSYNC. It takes one round trip, and was never measured to be slower
 //!    than a write followed by fdatasync.
-//! 3. glommio's rings have no namespace operations other than open. They also lack `fsync`, which directories
-//!    need because `fdatasync` may skip their changes. These calls run on the executor's blocking thread so
-//!    that they never block the core.
+//! 3. glommio's rings have no namespace operations other than open. They also have no `fsync`, which
+//!    directories need because `fdatasync` may skip their changes. These calls run on the executor's blocking
+//!    thread so that they never block the core.
 //! 4. glommio's polled ring is disabled; see [`UringDisk::disable_polling`].
 //! 5. Durable writes are completed by a kernel thread on the CPU that issued them. A busy core must yield the
 //!    CPU to that thread; see [`is_writing`].
@@ -560,7 +560,7 @@ pub(crate) mod tests {
         let want = buffer.as_slice();
         for (offset, length) in [(0, 4096), (1, 1), (4095, 2), (5000, 100_000), (3, 600 * 4096 - 3), (7, 0)] {
             let got = file.read_at(offset as u64, length).await.unwrap();
-            assert!(got == want[offset..offset + length], "{length} bytes from {offset}");
+            assert!(got == want[offset..offset + length], "wrong data in {length} bytes at offset {offset}");
         }
         let past = file.read_at(600 * 4096 - 10, 100).await.unwrap();
         assert_eq!(past, want[600 * 4096 - 10..]);

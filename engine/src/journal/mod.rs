@@ -30,8 +30,8 @@ pub use writer::{Journal, RecordLocation};
 /// Sequence of the first record of a new journal.
 pub const FIRST_SEQUENCE: u64 = 1;
 
-/// The most corrupt segments retained for inspection. Beyond this, the oldest is deleted; the log still has
-/// the details of its corruption.
+/// The maximum number of corrupt segments retained for inspection. Beyond this, the oldest is deleted; the
+/// server log still has the details of its corruption.
 pub const QUARANTINED_SEGMENTS_MAX: usize = 16;
 
 /// The subdirectory to which corrupt segments are moved when they are released.

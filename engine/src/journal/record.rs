@@ -108,8 +108,8 @@ impl RecordEncoder {
     pub(super) fn encode(&mut self, record: Record) -> Result<EncodedRecord> {
         let raw_len = record.body_len();
         if raw_len > RECORD_BYTES_MAX {
-            let (wanted, max) = (raw_len as u64, RECORD_BYTES_MAX as u64);
-            return Err(Error::Limit { name: "journal record".into(), requested: wanted, max });
+            let (requested, max) = (raw_len as u64, RECORD_BYTES_MAX as u64);
+            return Err(Error::Limit { name: "journal record".into(), requested, max });
         }
         let raw_len = raw_len as u32;
         let mut encoded = EncodedRecord { buffer: record.buffer, raw_len, flags: 0 };

@@ -30,7 +30,7 @@ const FALLBACK_READ_BYTES: usize = 64 * 1024;
 /// steps and advances one step per applied record, and a segment may not have more records than that.
 const PREFETCH_SEGMENTS: usize = 2;
 
-/// The most corruptions reported individually. Further ones are only counted.
+/// The maximum number of corruptions reported individually. Further ones are only counted.
 const CORRUPTIONS_MAX: usize = 1024;
 
 /// A corrupt region of a segment.

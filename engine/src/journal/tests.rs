@@ -180,7 +180,7 @@ fn crash_at_every_change(options: JournalOptions, stopped: StopMode) {
         });
         disk.changes()
     };
-    assert!(changes > 40, "{changes} changes");
+    assert!(changes > 40, "the sessions made only {changes} disk changes");
     for change in 0..changes {
         let sim = SimOptions { seed: change, polls_max: 2, capacity_bytes: None };
         let disk = SimDisk::with_options(sim);
@@ -371,7 +371,7 @@ fn truncation_at_any_length_reports_missing_records() {
                     disk.put_file(path, bytes.clone());
                 }
                 disk.truncate_file(path, length);
-                let context = format!("{path} cut at {length}");
+                let context = format!("{path} truncated to {length}");
                 if is_last {
                     // Truncating the last segment looks like a torn tail, so a prefix of the records remains.
                     let (_, records, _) = block_on(open(&disk, options)).unwrap();
@@ -472,7 +472,10 @@ fn failed_write_or_sync_stops_writes_and_loses_nothing() {
                     assert_eq!(disk.writes(), writes, "nothing is written after a failure");
                 }
                 let found = replay(&disk.crash(), options).len() as u64;
-                assert!(found == acknowledged || found == acknowledged + 1, "{found} of {acknowledged}");
+                assert!(
+                    found == acknowledged || found == acknowledged + 1,
+                    "replayed {found} records, but {acknowledged} were acknowledged"
+                );
             }
         }
     }
@@ -542,7 +545,10 @@ fn canceled_append_does_not_affect_later_appends() {
             });
             let found: Vec<Vec<u8>> =
                 replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
-            assert!(acknowledged.iter().all(|bytes| found.contains(bytes)), "dropped after {polls} polls");
+            assert!(
+                acknowledged.iter().all(|bytes| found.contains(bytes)),
+                "lost a record after canceling an append at poll {polls}"
+            );
         }
     }
 }

@@ -39,7 +39,7 @@ fn yielding_read_ignores_concurrent_changes() {
     let subrange = TimeRange::new(1_000, 58_000);
     for (time, wanted) in [(TimeRange::ALL, None), (subrange, None), (subrange, Some([b"b".to_vec()]))] {
         let wanted = wanted.as_ref().map(|wanted| wanted.as_slice());
-        let expected = view.read_sync(0, ReadSelection::new(time, wanted)).expect("there are rows");
+        let expected = view.read_sync(0, ReadSelection::new(time, wanted)).expect("read returned no rows");
         let pace = YieldBudget::new();
         let mut reading = Box::pin(view.read(0, ReadSelection::new(time, wanted), &pace));
         let (mut polls, mut read) = (0, None);
@@ -53,7 +53,7 @@ fn yielding_read_ignores_concurrent_changes() {
             }
         }
         assert!(polls > 10, "only {polls} polls");
-        let mut read = read.flatten().expect("there are rows");
+        let mut read = read.flatten().expect("read returned no rows");
         // The field order depends on the read path.
         if read.fields != expected.fields {
             read.fields.reverse();

@@ -40,12 +40,12 @@ const SPARSE_FACTOR: u64 = 4;
 pub enum Step {
     /// There is more to do now.
     More,
-    /// There is nothing to do before this time, unless [`Store::background_wanted`] returns.
+    /// There is nothing to do before this time, unless [`Store::wait_for_background_work`] returns.
     IdleUntil(u64),
 }
 
 impl<D: Disk> Store<D> {
-    /// Does a bounded amount of background work: one snapshot, or about `budget` bytes of a compaction.
+    /// Does a bounded amount of background work: one snapshot, or about `budget_bytes` of a compaction.
     ///
     /// An error affects only that unit of work. The next call retries it or moves on to another.
     pub async fn background_step(&self, now_ns: u64, budget: u64) -> Result<Step> {
@@ -301,7 +301,7 @@ impl<D: Disk> Store<D> {
 
     async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
-        let RunningCompaction { shard, merge, inputs, id, level, omitted_versions: settled, .. } = running;
+        let RunningCompaction { shard, merge, inputs, id, level, omitted_versions, .. } = running;
         let (meta, counts) = merge.finish().await?;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*set.manifest).clone();
@@ -309,9 +309,9 @@ impl<D: Disk> Store<D> {
         let at = manifest.files.iter().position(|file| inputs.contains(&file.id)).unwrap_or(0);
         manifest.files.retain(|file| !inputs.contains(&file.id));
         if let Some(meta) = &meta {
-            manifest.files.insert(at, manifest_entry(id, level, meta, &settled));
+            manifest.files.insert(at, manifest_entry(id, level, meta, &omitted_versions));
         }
-        self.record_settled(&mut manifest, settled.end);
+        self.record_settled(&mut manifest, omitted_versions.end);
         for (_, files) in &mut manifest.tombstones {
             files.retain(|file| !inputs.contains(file));
         }
@@ -438,7 +438,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Builds the manifest entry for a new file that omits the row versions in `settled`.
+/// Builds the manifest entry for a new file that omits the row versions in `omitted_versions`.
 pub(super) fn manifest_entry(id: u64, level: u8, meta: &FileMeta, settled: &Range<Version>) -> FileEntry {
     let min = if meta.version_min < settled.start { meta.version_min } else { settled.end };
     let max = if meta.version_max < settled.end { settled.start } else { meta.version_max };

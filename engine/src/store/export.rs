@@ -64,7 +64,7 @@ impl<D: Disk> Store<D> {
         let shard = self.shard_for_files(shard)?;
         let set = self.flush_shard(&shard).await?;
         let settled = set.manifest.watermark;
-        // Rows without a version are older than `settled`.
+        // Rows without a version are older than `watermark`.
         let is_wanted = |file: &&Rc<ShardFile<D>>| {
             let overlaps = |(min, max)| max >= span.start && min < span.end;
             settled > span.start || file.entry.versions.is_some_and(overlaps)

@@ -25,8 +25,8 @@ use crate::tsm::{BlockCache, Scrub, TsmReader};
 use crate::wal::Wal;
 
 impl<D: Disk> Store<D> {
-    /// Writes part of the incoming file that the sender identifies as `name`. The offset and length must be
-    /// multiples of the disk block size.
+    /// Writes part of the incoming file that the sender identifies as `upload_id`. The offset and length must
+    /// be multiples of the disk block size.
     pub async fn put_part(&self, shard: ShardRef, name: u64, offset: u64, bytes: &[u8]) -> Result<()> {
         let is_aligned = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
         if bytes.is_empty() || !is_aligned(offset) || !is_aligned(bytes.len() as u64) {
@@ -133,15 +133,14 @@ impl<D: Disk> Store<D> {
         replayed: &[(u64, u64)],
         now_ns: u64,
     ) -> Result<()> {
-        let all = Predicate {
+        let before_watermark = Predicate {
             measurement: None,
             series: None,
             time: TimeRange::ALL,
             before: Some(copied.watermark),
         };
-        let known: Vec<Predicate> =
-            copied.tombstones.iter().map(|(predicate, _)| predicate.clone()).collect();
-        let source_deletes: Vec<Predicate> = known.into_iter().chain([all]).collect();
+        let predicates = copied.tombstones.iter().map(|(predicate, _)| predicate.clone());
+        let source_deletes: Vec<Predicate> = predicates.chain([before_watermark]).collect();
         for Predicate { measurement, series, time, before } in source_deletes.iter().cloned() {
             if before.is_some_and(|before| before > (0, 0)) {
                 let request =

@@ -3,7 +3,7 @@
 //! 1. Nothing is removed while a query or an export uses it, and files are closed before removal. NFS and
 //!    FUSE keep an open file under a hidden name, which prevents removing its directory.
 //! 2. A failed removal loses no data, so the store keeps accepting writes. The removal is retried every
-//!    [`RETRY_NS`].
+//!    [`RETRY_INTERVAL_NS`].
 //! 3. The next startup removes anything that remains at shutdown (sweep.rs, shard/directory.rs).
 
 use std::rc::Rc;

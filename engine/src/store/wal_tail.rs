@@ -9,10 +9,10 @@ use crate::model::{Batch, ShardRef, Version};
 use crate::wal::{Entry, WalReplay};
 
 impl<D: Disk> Store<D> {
-    /// Retains the WAL records written since `settled`, even if they are already in TSM files. Writes from
-    /// other nodes with lower HLC timestamps are known to be fully replicated.
+    /// Retains the WAL records written since `replicated_before`, even if they are already in TSM files.
+    /// Writes from other nodes with lower HLC timestamps are known to be fully replicated.
     ///
-    /// Call this periodically with the current HLC timestamp as `clock`.
+    /// Call this periodically with the current HLC timestamp as `hlc`.
     pub fn retain_wal_since(&self, clock: u64, settled: u64) {
         if !self.0.inherited.borrow().0.is_empty() {
             self.0.inherited.borrow_mut().remove_before(settled);
@@ -47,7 +47,7 @@ pub struct WalTail<D: Disk> {
 }
 
 impl<D: Disk> WalTail<D> {
-    /// Returns the next writes whose versions satisfy `wanted`, as shards and encoded batches, or `None` at
+    /// Returns the next writes whose versions satisfy `filter`, as shards and encoded batches, or `None` at
     /// the end.
     pub async fn next(&mut self, wanted: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
         let mut inherited = std::mem::take(&mut self.inherited);

@@ -76,7 +76,7 @@ mod tests {
     fn units_until_yield() -> u64 {
         let budget = YieldBudget::new();
         let calls = (1..).find(|_| block_on(poll_once(budget.consume(100))).is_none());
-        calls.expect("the task eventually yields") * 100
+        calls.expect("the task never yielded") * 100
     }
 
     #[test]

@@ -79,7 +79,7 @@ fn full_wal_accepts_writes_after_oldest_shard_snapshots() {
                 let (oldest_shard, sequence) = wal.oldest_unsnapshotted().unwrap();
                 assert_eq!(oldest_shard, ShardId(1));
                 let delete = Entry::Delete { shard: ShardId(2), group: GROUP, body: b"" };
-                let last = wal.append(&[delete]).await.expect("a full WAL accepts deletes");
+                let last = wal.append(&[delete]).await.expect("a full WAL rejected a delete");
                 wal.mark_snapshotted(ShardId(2), last);
                 wal.append(&[write(1, b"late")]).await.unwrap_err();
                 wal.mark_snapshotted(oldest_shard, sequence);

@@ -62,7 +62,7 @@ pub fn value(kind: u8, seed: u8) -> Value {
     }
 }
 
-/// The first field number that [`retyped`] returns.
+/// The first field number that [`field_with_type`] returns.
 const RETYPED: u8 = 100;
 
 /// Returns the number of a field with the name of `field` and the type of `type_of`. Both are less than 5.
@@ -200,7 +200,7 @@ pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
 /// Runs background work from `now` until `end`, advancing time whenever the store is idle.
 pub async fn run_background_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
     while now < end {
-        match store.background_step(now, 64 << 10).await.expect("a step") {
+        match store.background_step(now, 64 << 10).await.expect("background step failed") {
             // Yield to the commit loop, which runs WAL maintenance.
             Step::More => futures_lite::future::yield_now().await,
             Step::IdleUntil(until) => now = until,
@@ -223,7 +223,7 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
                     let read = reader.read_block(block, ColumnSelection::All).await?;
                     let mut rows = Rows { times: read.times, ..Rows::default() };
                     for (field, column) in read.columns {
-                        let field = schema.field(field).expect("a field of the schema");
+                        let field = schema.field(field).expect("field is not in the schema");
                         rows.fields.push(Field { name: field.name.clone(), field_type: field.field_type });
                         rows.columns.push(column);
                     }

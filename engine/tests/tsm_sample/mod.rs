@@ -12,13 +12,13 @@ pub const PATH: &str = "data/7/12/1.tsm";
 
 pub fn disk() -> SimDisk {
     let disk = SimDisk::new(1);
-    block_on(disk.create_dir_all("data/7/12")).expect("directory is created");
+    block_on(disk.create_dir_all("data/7/12")).expect("failed to create directory");
     disk
 }
 
 pub fn file_bytes(disk: &SimDisk) -> Vec<u8> {
     let files = disk.files();
-    files.into_iter().find(|(path, _)| path.ends_with("1.tsm")).expect("the file").1
+    files.into_iter().find(|(path, _)| path.ends_with("1.tsm")).expect("sample file not found").1
 }
 
 /// Returns the value of `field` in a row, if the row has one.
@@ -52,7 +52,7 @@ const FIELDS: [(&str, FieldType); 9] = [
 
 pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
     block_on(async {
-        let mut writer = TsmWriter::create(disk, PATH, temperature).await.expect("created");
+        let mut writer = TsmWriter::create(disk, PATH, temperature).await.expect("failed to create writer");
         for (series, (measurement, rows)) in
             [("cpu", 1), ("cpu", 5), ("cpu", 70), ("disk io", 1100), ("mem", 3)].into_iter().enumerate()
         {
@@ -61,7 +61,7 @@ pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
                 measurement.as_bytes(),
                 &[(b"host", host.as_bytes()), (b"region", [b"eu".as_slice(), b"us"][series % 2])],
             );
-            writer.begin_series(&key.0).expect("in order");
+            writer.begin_series(&key.0).expect("series is out of order");
             let series = series as i64;
             let times: Vec<i64> = (0..rows)
                 .map(|row| {
@@ -82,9 +82,9 @@ pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
                 .filter(|((name, _), _)| series == 3 || *name < "rare")
                 .map(|((name, field_type), column)| (writer.field(name.as_bytes(), *field_type), column))
                 .collect();
-            writer.write_rows(&times, &columns).await.expect("written");
+            writer.write_rows(&times, &columns).await.expect("write failed");
         }
-        writer.finish((7, 1), (9, 2)).await.expect("finished").expect("not empty")
+        writer.finish((7, 1), (9, 2)).await.expect("failed to finish file").expect("file is empty")
     })
 }
 

@@ -162,7 +162,7 @@ impl SimDisk {
         state.fail_reads_at = first..first + count;
     }
 
-    /// Delays each later operation by up to `polls_max` polls.
+    /// Delays each later operation by up to `delay_polls_max` polls.
     pub fn slow(&self, polls_max: u32) {
         self.state.borrow_mut().options.polls_max = polls_max;
     }

@@ -97,7 +97,7 @@ pub(super) struct Inner<D: Disk> {
     /// Total size of all shard caches.
     pub cached: Cell<CacheSize>,
     pub background: Signal,
-    /// The count of the `background` signal when the last step began.
+    /// The count of `background_signal` when the last step began.
     pub background_seen: Cell<u64>,
     pub capacity_freed: Signal,
     /// Number of writes waiting for `capacity_freed`.
@@ -114,6 +114,7 @@ pub(super) struct Inner<D: Disk> {
     pub now_ns: Cell<u64>,
     /// See [`Store::set_watermark`].
     pub watermark: Cell<u64>,
+    /// See [`Store::set_joining`].
     pub joining: RefCell<HashSet<ShardId>>,
     pub clock_index: RefCell<ClockIndex>,
     pub inherited: RefCell<InheritedWrites>,

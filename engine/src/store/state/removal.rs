@@ -1,4 +1,4 @@
-//! The removals that are still to be done, and the notices about those that left files behind.
+//! Pending removals, and notices about files that could not be removed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

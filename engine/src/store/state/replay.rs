@@ -1,4 +1,4 @@
-//! What a store retains from replaying its WALs at startup.
+//! State retained from replaying the WALs at startup.
 
 use crate::disk::Disk;
 use crate::journal::ReplayReport;

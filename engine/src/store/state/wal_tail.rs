@@ -33,9 +33,9 @@ impl InheritedWrites {
 }
 
 impl ClockIndex {
-    /// Records that `next` is the next sequence number at `clock`, and drops the pairs that `settled` makes
-    /// obsolete. Returns the first sequence number to retain, which is 0 until `settled` reaches the first
-    /// recorded timestamp.
+    /// Records that `next_sequence` is the next sequence number at `hlc`, and drops the pairs that
+    /// `replicated_before` makes obsolete. Returns the first sequence number to retain, which is 0 until
+    /// `replicated_before` reaches the first recorded timestamp.
     pub fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
@@ -50,7 +50,7 @@ impl ClockIndex {
         self.first_after(settled)
     }
 
-    /// Returns a sequence number such that all earlier records were written before `clock`.
+    /// Returns a sequence number such that all earlier records were written before `hlc`.
     pub fn first_after(&self, clock: u64) -> u64 {
         let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= clock);
         recorded.map_or(0, |(_, sequence)| *sequence)
