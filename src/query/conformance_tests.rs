@@ -124,9 +124,11 @@ fn is_unsupported(kind: &str, entry: &Json) -> bool {
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
 fn server_suite_selects_match_influxdb() {
-    let dir = std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
-    let text = std::fs::read_to_string(format!("{dir}/server_suite.json")).expect("the suite is readable");
-    let cases: Vec<Json> = serde_json::from_str(&text).expect("the suite is JSON");
+    let dir = std::env::var("TIDEMARK_CONFORMANCE")
+        .expect("TIDEMARK_CONFORMANCE must be set to the data directory");
+    let text = std::fs::read_to_string(format!("{dir}/server_suite.json"))
+        .expect("failed to read server_suite.json");
+    let cases: Vec<Json> = serde_json::from_str(&text).expect("failed to parse server_suite.json");
     let only = std::env::var("TIDEMARK_CONFORMANCE_ONLY").unwrap_or_default();
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     for case in &cases {
@@ -198,7 +200,10 @@ fn server_suite_selects_match_influxdb() {
                         passed += 1;
                     } else {
                         failed += 1;
-                        println!("{}\n  {command}\n  want {}\n  got  {got}", entry["id"], entry["expected"]);
+                        println!(
+                            "{}\n  {command}\n  expected {}\n  actual   {got}",
+                            entry["id"], entry["expected"]
+                        );
                     }
                 }
             }

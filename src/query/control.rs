@@ -24,7 +24,8 @@ pub struct Limits {
 pub(crate) const FILLED_BYTES: u64 = 32;
 
 impl Limits {
-    /// Returns the most windows that a fill may produce. They take memory even if their number has no limit.
+    /// Returns the maximum number of windows that a fill may produce. The memory budget bounds it even if
+    /// `max-select-buckets` is unlimited.
     #[inline]
     pub(crate) fn windows_max(&self) -> u64 {
         let by_memory = if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_BYTES };

@@ -233,14 +233,17 @@ mod tests {
         let context = Context { now: 1_000, control: Control::new(Limits::default()) };
         let (time, mut sink) = (Counter::new(0), CollectingSink::default());
         let clock = || time.replace(2 * time.get() + 1_000);
-        block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN succeeds");
-        let [series] = sink.series.as_slice() else { panic!("one series") };
-        let [Cells::Mixed(cells)] = series.values.as_slice() else { panic!("one column") };
+        block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN failed");
+        let [series] = sink.series.as_slice() else { panic!("expected exactly one series") };
+        let [Cells::Mixed(cells)] = series.values.as_slice() else { panic!("expected exactly one column") };
         let line = |cell: &Cell| match cell {
-            Cell::String(text) => String::from_utf8(text.clone()).expect("text"),
+            Cell::String(text) => String::from_utf8(text.clone()).expect("line is not valid UTF-8"),
             other => panic!("{other:?}"),
         };
-        (String::from_utf8(series.columns[0].clone()).expect("text"), cells.iter().map(line).collect())
+        (
+            String::from_utf8(series.columns[0].clone()).expect("title is not valid UTF-8"),
+            cells.iter().map(line).collect(),
+        )
     }
 
     #[test]
@@ -258,7 +261,7 @@ mod tests {
         ];
         let first: Vec<&str> = [&["EXPRESSION: mean(v::float)"], &read[..]].concat();
         let second: Vec<&str> = [&["", "EXPRESSION: max(i::integer)"], &read[..]].concat();
-        assert_eq!(lines, [first, second].concat(), "each call once");
+        assert_eq!(lines, [first, second].concat(), "each distinct call must be listed once");
     }
 
     #[test]
@@ -304,7 +307,10 @@ mod tests {
     fn analyze_reports_timings_and_counts() {
         let (title, lines) = run_explain("EXPLAIN ANALYZE SELECT v FROM m GROUP BY h");
         assert_eq!(title, "EXPLAIN ANALYZE");
-        let peak_line = lines.iter().position(|line| line.contains("peak_memory_bytes")).expect("a line");
+        let peak_line = lines
+            .iter()
+            .position(|line| line.contains("peak_memory_bytes"))
+            .expect("no peak_memory_bytes line");
         let mut others = lines.clone();
         others.remove(peak_line);
         assert_eq!(

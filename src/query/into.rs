@@ -159,7 +159,7 @@ mod tests {
             let context = Context { control: Control::new(Limits::default()), now: 100 };
             let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
             block_on(select_into(&source, &select, &context, &mut writer, &mut sink))
-                .expect("the query succeeds");
+                .expect("SELECT INTO failed");
             let actual = writer.0.join("|").replace("Float(", "").replace(".0)", "");
             assert_eq!(actual, expected, "{query}");
         }

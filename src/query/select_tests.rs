@@ -29,8 +29,8 @@ fn source(default: &str, other: &str) -> MemorySource {
 
 fn query_json(source: &MemorySource, query: &str) -> String {
     let entry = json!({"params": {"db": ["db"], "epoch": ["s"]}});
-    let statements = parse_query(query, &Default::default()).expect("parses").statements;
-    run_statements(source, &statements, &entry).expect("a SELECT without INTO").trim().to_owned()
+    let statements = parse_query(query, &Default::default()).expect("failed to parse the query").statements;
+    run_statements(source, &statements, &entry).expect("expected a SELECT without INTO").trim().to_owned()
 }
 
 /// Returns the JSON `values` of the result's only series, without the closing brackets.
@@ -76,13 +76,17 @@ fn consecutive_percentile_holes_end_the_result() {
                  GROUP BY time(100s), t {rest}"
             ),
         );
-        let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        let json: serde_json::Value = serde_json::from_str(&text).expect("failed to parse the JSON response");
         let windows = |one: &serde_json::Value| {
-            let all = one["values"].as_array().expect("rows").iter().map(|row| {
-                let window = row[0].as_i64().expect("a time") / 100;
+            let all = one["values"].as_array().expect("`values` is not an array").iter().map(|row| {
+                let window = row[0].as_i64().expect("time is not an integer") / 100;
                 format!("{window}{}", if row[1].is_null() { "-" } else { "" })
             });
-            format!("{}:{}", one["tags"]["t"].as_str().expect("a tag"), all.collect::<Vec<_>>().join(","))
+            format!(
+                "{}:{}",
+                one["tags"]["t"].as_str().expect("series has no tag `t`"),
+                all.collect::<Vec<_>>().join(",")
+            )
         };
         let actual = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
         assert_eq!(actual.collect::<Vec<_>>().join(" "), expected, "{series} {rest}");
@@ -279,9 +283,11 @@ fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, V
     let control = Control::new(Limits::default());
     let context = Context { now: 0, control: control.clone() };
     let mut collected = CollectingSink::default();
-    block_on(select(source, &statement, &context, &mut collected)).expect("the query succeeds");
+    block_on(select(source, &statement, &context, &mut collected)).expect("query failed");
     let chunk = |series: Series| {
-        let [Cells::Times(times), values, ..] = series.values.as_slice() else { panic!("times come first") };
+        let [Cells::Times(times), values, ..] = series.values.as_slice() else {
+            panic!("the first column is not the time")
+        };
         let formatted = (0..times.len()).map(|row| match values.get(row) {
             Cell::Float(value) => value.to_string(),
             Cell::Integer(value) => value.to_string(),
@@ -405,7 +411,9 @@ fn planning_yields_when_a_wildcard_matches_many_fields() {
 
 /// Polls a future to completion and returns the number of polls and its output.
 fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize, T) {
-    (1..).find_map(|polls| Some((polls, block_on(poll_once(future.as_mut()))?))).expect("a result")
+    (1..)
+        .find_map(|polls| Some((polls, block_on(poll_once(future.as_mut()))?)))
+        .expect("future never completed")
 }
 
 /// Each open source may hold a thousand rows and buffers that belong to other cores.
@@ -413,22 +421,28 @@ fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)
 fn canceled_query_closes_its_sources_incrementally() {
     let source = source("m v=1 10", "");
     let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
-    let Statement::Select(statement) = resolved(&text) else { panic!("a SELECT") };
+    let Statement::Select(statement) = resolved(&text) else { panic!("expected a SELECT") };
     for is_waiting in [false, true] {
         let control = Control::new(Limits::default());
         let context = Context { now: 0, control: control.clone() };
         source.chunks_left.set(None);
-        let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning succeeds");
+        let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
         let mut stream = SelectStream::new(&plan, &source, control.clone(), 0);
         source.chunks_left.set(is_waiting.then_some(1_500));
         if !is_waiting {
-            assert!(block_on(stream.next()).is_ok_and(|batch| batch.is_some()), "all are open");
+            assert!(
+                block_on(stream.next()).is_ok_and(|batch| batch.is_some()),
+                "expected a batch after opening all sources"
+            );
         }
         // Race against cancellation, as statement execution does. The race must not cut the cleanup short.
         let mut running = pin!(or(stream.next(), async { Err(control.canceled().await) }));
         if is_waiting {
             for _ in 0..10_000 {
-                assert!(block_on(poll_once(running.as_mut())).is_none(), "half of them are open");
+                assert!(
+                    block_on(poll_once(running.as_mut())).is_none(),
+                    "expected the query to block with half of its sources open"
+                );
             }
         }
         control.cancel(CancelReason::Killed);
@@ -581,7 +595,7 @@ fn a_field_compared_with_a_missing_tag_matches_nothing() {
     }
 }
 
-/// Returns the values of the first column of a query that may hold 1 MiB.
+/// Runs a query with a memory limit of 1 MiB and returns the values of its first column.
 fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
@@ -618,7 +632,7 @@ fn limit_bounds_the_fill_under_a_transformation() {
                     let rest = format!("GROUP BY time(1s) fill({fill}) ORDER BY time {order} {page}");
                     values_within_a_mebibyte(&source, &format!("SELECT {call} FROM m WHERE {range} {rest}"))
                 };
-                let all = query(short, "").expect("a short range");
+                let all = query(short, "").expect("the reference query failed");
                 let expected: Vec<Cell> = all.into_iter().skip(1).take(2).collect();
                 assert_eq!(query(long, "LIMIT 2 OFFSET 1"), Ok(expected), "{call} fill({fill}) {order}");
             }
@@ -690,10 +704,12 @@ fn an_outer_limit_bounds_the_fill_of_a_subquery() {
             ] {
                 let all = format!("{} ORDER BY time {order}", outer.replace("INNER", inner));
                 let reference = query_json(&source, &all.replace("RANGE", short));
-                let json: serde_json::Value = serde_json::from_str(&reference).expect("JSON");
+                let json: serde_json::Value =
+                    serde_json::from_str(&reference).expect("failed to parse the JSON response");
                 let series = json["results"][0]["series"].as_array().expect(&reference).iter();
-                let rows =
-                    series.flat_map(|one| one["values"].as_array().expect("rows").iter().skip(1).take(3));
+                let rows = series.flat_map(|one| {
+                    one["values"].as_array().expect("`values` is not an array").iter().skip(1).take(3)
+                });
                 let expected: Vec<_> = rows.map(|row| row[1].as_f64()).collect();
                 let query = format!("{all} LIMIT 3 OFFSET 1").replace("RANGE", long);
                 let cells = values_within_a_mebibyte(&source, &query).expect(&query);

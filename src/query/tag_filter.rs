@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     fn filter(text: &str) -> Result<TagFilter, String> {
-        let expr = parse_expr(text).expect("parses");
+        let expr = parse_expr(text).expect("failed to parse the condition");
         tag_filter(&expr, &|name| name == "kind").map_err(|error| error.to_string())
     }
 

@@ -612,7 +612,7 @@ mod tests {
         }
         encoder.end_statement(error);
         encoder.finish();
-        String::from_utf8(encoder.take()).expect("JSON is UTF-8")
+        String::from_utf8(encoder.take()).expect("JSON output is not valid UTF-8")
     }
 
     #[test]

@@ -81,7 +81,7 @@ fn encoded(options: Options, write: impl FnOnce(&mut Encoder)) -> Vec<u8> {
 /// Decodes and consumes one MessagePack value.
 fn decode_value(bytes: &mut &[u8]) -> Json {
     fn number<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
-        let (head, rest) = bytes.split_first_chunk().expect("not cut");
+        let (head, rest) = bytes.split_first_chunk().expect("truncated MessagePack value");
         *bytes = rest;
         *head
     }
@@ -95,14 +95,14 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
     let text = |bytes: &mut &[u8], length: usize| {
         let (text, rest) = bytes.split_at(length);
         *bytes = rest;
-        json!(String::from_utf8(text.to_vec()).expect("UTF-8"))
+        json!(String::from_utf8(text.to_vec()).expect("MessagePack string is not valid UTF-8"))
     };
     let [first] = number(bytes);
     match first {
         0..=0x7f => json!(first),
         0x80..=0x8f | 0xde | 0xdf => {
             let pairs = (0..length(bytes, first, [0xde, 0xdf])).map(|_| {
-                let name = decode_value(bytes).as_str().expect("a text").to_owned();
+                let name = decode_value(bytes).as_str().expect("map key is not a string").to_owned();
                 (name, decode_value(bytes))
             });
             Json::Object(pairs.collect())
@@ -115,7 +115,7 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
         0xc2 => json!(false),
         0xc3 => json!(true),
         0xc7 => {
-            assert_eq!(number(bytes), [12, 5], "a time");
+            assert_eq!(number(bytes), [12, 5], "expected the time extension type");
             let (seconds, nanoseconds) =
                 (i64::from_be_bytes(number(bytes)), i32::from_be_bytes(number(bytes)));
             json!({ "seconds": seconds, "nanoseconds": nanoseconds })
@@ -141,7 +141,7 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
             let length = u32::from_be_bytes(number(bytes));
             text(bytes, length as usize)
         }
-        other => panic!("{other:#x} is not used"),
+        other => panic!("unexpected MessagePack marker {other:#x}"),
     }
 }
 
@@ -153,12 +153,15 @@ fn unpacked(mut bytes: &[u8]) -> Vec<Json> {
     documents
 }
 
-/// Converts JSON to the MessagePack structure, where `series` is always present and an error stands alone.
+/// Converts JSON to the MessagePack structure, where a result has either `series` or only `error`.
 fn as_in_message_pack(text: &str) -> Vec<Json> {
-    let mut documents: Vec<Json> =
-        text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    for result in
-        documents.iter_mut().flat_map(|document| document["results"].as_array_mut().expect("a list"))
+    let mut documents: Vec<Json> = text
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("failed to parse the JSON response"))
+        .collect();
+    for result in documents
+        .iter_mut()
+        .flat_map(|document| document["results"].as_array_mut().expect("`results` is not an array"))
     {
         if let Some(error) = result.get("error").cloned() {
             *result = json!({ "error": error });
@@ -173,7 +176,8 @@ fn as_in_message_pack(text: &str) -> Vec<Json> {
 fn message_pack_has_the_same_structure_as_json() {
     for chunk_size in [None, Some(1), Some(2), Some(3), Some(4), Some(100)] {
         let options = Options { epoch: Epoch::from_parameter("u"), chunk_size, ..Options::default() };
-        let text = String::from_utf8(encoded(options, sample_response)).expect("JSON is UTF-8");
+        let text =
+            String::from_utf8(encoded(options, sample_response)).expect("JSON output is not valid UTF-8");
         let packed = encoded(Options { format: Format::MessagePack, ..options }, sample_response);
         let documents = unpacked(&packed);
         assert_eq!(documents, as_in_message_pack(&text), "chunks of {chunk_size:?}");
@@ -213,7 +217,7 @@ fn message_pack_uses_the_shortest_encoding() {
         });
         let start = b"\x81\xa7results\x91\x82\xacstatement_id\x00\
                       \xa6series\x91\x82\xa7columns\x91\xa1c\xa6values\x91\x91";
-        packed.strip_prefix(start).expect("one cell").to_vec()
+        packed.strip_prefix(start).expect("unexpected bytes before the cell").to_vec()
     };
     for (integer, form) in [
         (0, &[0x00][..]),
@@ -303,8 +307,9 @@ fn row_limit_truncates_the_response_in_every_format() {
                 Format::Json { .. } => as_in_message_pack(&text),
                 Format::MessagePack => unpacked(&bytes),
             };
-            let series = series[0]["results"][0]["series"].as_array().expect("a list").clone();
-            let values = |one: &Json| one["values"].as_array().expect("a list").len();
+            let series =
+                series[0]["results"][0]["series"].as_array().expect("`series` is not an array").clone();
+            let values = |one: &Json| one["values"].as_array().expect("`values` is not an array").len();
             assert_eq!(series.iter().map(values).sum::<usize>(), rows, "{format:?} {limit}");
             let cut: Vec<bool> = series.iter().map(|one| one["partial"] == true).collect();
             let last = cut.len() - 1;
@@ -345,7 +350,10 @@ fn pending_bytes_are_reported_until_the_document_ends() {
             Format::MessagePack => {
                 assert_eq!(first, second);
                 assert_eq!(held, first + second);
-                assert!(length / 2 < held && held <= length + 256, "{held} of {length}");
+                assert!(
+                    length / 2 < held && held <= length + 256,
+                    "{held} bytes were pending for a response of {length} bytes"
+                );
             }
             _ => assert_eq!((first, second, held), (0, 0, 0), "{format:?}"),
         }

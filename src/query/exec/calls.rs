@@ -179,7 +179,7 @@ impl<'a> CallState<'a> {
     }
 
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
-    /// `rows_wanted` rows. Updates `termination` if the call must produce no results for later series. The
+    /// `rows_needed` rows. Updates `termination` if the call must produce no results for later series. The
     /// future is boxed because calls nest.
     pub fn finish<'c>(
         self,
@@ -207,7 +207,7 @@ impl<'a> CallState<'a> {
         })
     }
 
-    /// Ends the series of a call that is the argument of another call, which needs `rows_wanted` results.
+    /// Finishes the series of a call that is the argument of another call, which needs `rows_needed` results.
     async fn finish_argument(
         self,
         rows_wanted: u64,
@@ -227,7 +227,8 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns the call's results before its own fill. `apply_fill` says whether that fill follows.
+    /// Returns the call's results before its fill. `apply_fill` indicates whether the caller will apply the
+    /// fill.
     async fn finish_unfilled(
         self,
         apply_fill: bool,
@@ -564,8 +565,9 @@ async fn finish_stage(
     Ok((points, Vec::new()))
 }
 
-/// Passes the results of `argument` through `outermost`, and stops when that has produced `rows_wanted` rows.
-/// Transformations that are nested directly form one pipeline, so the limit reaches the innermost fill.
+/// Passes the results of `argument` through `outermost`, and stops when `outermost` has produced
+/// `rows_needed` rows. Directly nested transformations form one pipeline, so the limit reaches the innermost
+/// fill.
 async fn transform_call(
     mut argument: CallState<'_>,
     mut outermost: Transformer,
@@ -614,8 +616,7 @@ fn from_partials(
     windows: &[i64],
     partials: &[PartialColumn],
 ) -> Points {
-    let find =
-        |kind: PartialKind| calls.position(column, kind).and_then(|window_time| partials.get(window_time));
+    let find = |kind: PartialKind| calls.position(column, kind).and_then(|index| partials.get(index));
     let window_time = |start: i64| if start <= MIN_TIME { 0 } else { start };
     let mut out = Points::empty(output, &[]);
     match function {

@@ -174,7 +174,8 @@ impl Regrouper {
                 is_ordered &= keyed[before.saturating_sub(1)..].is_sorted();
                 control.charge(times.len() as u64 * CELL_NS).await?;
             }
-            // Rows are already sorted, except for the few calls that return their own timestamps.
+            // Rows are already sorted, except for the few calls that return the timestamps of selected
+            // points.
             if !is_ordered {
                 keyed.sort_unstable();
             }

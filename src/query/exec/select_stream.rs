@@ -325,7 +325,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
     /// applied here.
     async fn emit_unlimited(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
-        let Some(series) = self.group.as_ref().map(|group| group.series.clone()) else { return Ok(()) };
+        let Some(series) = self.group.as_ref().map(|state| state.series.clone()) else { return Ok(()) };
         if times.is_empty() {
             return Ok(());
         }

@@ -176,7 +176,7 @@ pub struct RowCap {
     /// The time ranges of the shard groups.
     ranges: Vec<TimeRange>,
     series: Option<Rc<SeriesId>>,
-    /// The current shard group's range. `seen` counts the values in it.
+    /// The current shard group's range. `values_seen` counts the values in it.
     range: Option<TimeRange>,
     seen: u64,
 }

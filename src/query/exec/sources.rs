@@ -377,7 +377,7 @@ impl<D: DataSource> SourceStream<'_, D> {
     }
 }
 
-/// The leading windows that may satisfy a `LIMIT` on their own. Applies to a single series with partial
+/// The leading windows that may be enough to satisfy a `LIMIT`. Applies to a single series with partial
 /// aggregation, whose windows do not depend on later data.
 struct LimitPrefix {
     /// Inclusive bounds.

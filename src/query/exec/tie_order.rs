@@ -339,7 +339,7 @@ mod tests {
                 ties.end_stream(0);
             }
             let Some((times, columns)) = ties.rows() else { break };
-            assert!(times.len() <= CHUNK_ROWS, "{} rows at once", times.len());
+            assert!(times.len() <= CHUNK_ROWS, "chunk has too many rows: {}", times.len());
             all.extend(times);
             out.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {
                 Some(Value::Integer(index)) => series[index as usize].0.to_owned(),

@@ -77,8 +77,8 @@ impl Filler {
         }
     }
 
-    /// Fails if the range and `rows_wanted`, the number of rows that the consumer needs, both exceed
-    /// `buckets_max`.
+    /// Creates a filler. Fails if both the number of windows in the range and `rows_needed` exceed
+    /// `buckets_max`. `rows_needed` is the number of rows that the consumer will read.
     pub fn new(
         points: Points,
         fill: Fill,

@@ -317,11 +317,11 @@ mod tests {
         ] {
             let options = HoltWinters { horizon, season, with_fit: false, interval: 60 };
             let control = Control::new(Limits::default());
-            let points = block_on(forecast(options, &times, &values, &control)).expect("a forecast");
+            let points = block_on(forecast(options, &times, &values, &control)).expect("forecast failed");
             let times: Vec<i64> = points.iter().map(|(time, _)| *time).collect();
             assert_eq!(times, (12..12 + horizon as i64).map(|at| 60 * at).collect::<Vec<_>>());
             for ((_, value), expected) in points.iter().zip(expected) {
-                assert!((value / expected - 1.0).abs() < 1e-9, "{value} for {expected}");
+                assert!((value / expected - 1.0).abs() < 1e-9, "expected {expected}, got {value}");
             }
         }
     }

@@ -327,7 +327,7 @@ mod tests {
             ),
             ("chande_momentum_oscillator", &[100.0, 50.0, 66.66666666666666, 20.0, 71.42857142857143, -40.0]),
         ] {
-            let mut function = Technical::by_name(name, 3, None, None).expect("a function");
+            let mut function = Technical::by_name(name, 3, None, None).expect("unknown function name");
             let actual: Vec<f64> = prices.iter().filter_map(|price| function.next(*price)).collect();
             assert_eq!(actual, expected, "{name}");
         }

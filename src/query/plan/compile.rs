@@ -66,7 +66,7 @@ struct Compiler {
     ascending: bool,
     limit: u64,
     has_target: bool,
-    // The remaining members describe the select list.
+    // The remaining fields describe the select list.
     field_count: usize,
     calls: Vec<Call>,
     only_selectors: bool,
@@ -157,7 +157,7 @@ impl Compiler {
             self.fill = Fill::None;
         }
         Ok(Compiled {
-            // Copied member by member, because the sources and the condition can be large.
+            // Copied field by field, because the sources and the condition can be large.
             statement: SelectStatement {
                 fields,
                 target: statement.target.clone(),
@@ -457,8 +457,8 @@ impl Compiler {
         }
     }
 
-    /// Checks the argument of a transformation, which must be a call with GROUP BY time() and a field without
-    /// it.
+    /// Checks the argument of a transformation. It must be an aggregate call if the query has GROUP BY
+    /// time(), and a field otherwise.
     fn check_transform_argument(&mut self, name: &str, args: &[Expr], wildcard: bool) -> Result<()> {
         self.only_selectors = false;
         match &args[0] {

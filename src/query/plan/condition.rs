@@ -190,7 +190,7 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
     time_literal(text, zone).map(Expr::Time)
 }
 
-/// Folds constant expressions. Also evaluates `now()` if `clock` is given.
+/// Folds constant expressions. Also evaluates `now()` if `time_context` is set.
 pub fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
@@ -345,7 +345,7 @@ mod tests {
             ("abs(v) > 1", false),
             ("a AND b = 'x'", false),
         ] {
-            let condition = parse_expr(text).expect("parses");
+            let condition = parse_expr(text).expect("failed to parse the condition");
             assert_eq!(is_simple(&condition), expect_simple, "{text}");
             if expect_simple {
                 assert_eq!(validate(&condition), Ok(()));

@@ -197,8 +197,8 @@ impl Planner<'_> {
                 ResolvedSource::Subquery(inner) => {
                     // Boxed, because subqueries nest.
                     let planned = Box::pin(self.plan_subquery(inner, &inputs.list, &dimensions, read_range));
-                    if let Some(read_range) = planned.await? {
-                        sources.push(PlannedSource::Subquery(Box::new(read_range)));
+                    if let Some(subquery) = planned.await? {
+                        sources.push(PlannedSource::Subquery(Box::new(subquery)));
                     }
                 }
             }
@@ -346,8 +346,8 @@ impl Planner<'_> {
         read_range: (i64, i64),
     ) -> Result<Option<SubqueryRead>> {
         // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
-        // OFFSET can ignore its own tags, because the result is the same: all series of an outer tag set, in
-        // time order.
+        // OFFSET can ignore its own tags, because it returns all series of an outer tag set in time order
+        // either way.
         let statement = &inner.compiled.statement;
         let is_ungrouped = inner.compiled.is_raw
             && (statement.limit, statement.offset) == (0, 0)
@@ -356,7 +356,7 @@ impl Planner<'_> {
         let mut inner_only: Vec<String> = inner
             .dimensions
             .iter()
-            .filter(|inner_only| !is_ungrouped && !dimensions.contains(inner_only))
+            .filter(|tag| !is_ungrouped && !dimensions.contains(tag))
             .cloned()
             .collect();
         inner_only.sort();

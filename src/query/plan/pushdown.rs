@@ -1,12 +1,11 @@
 //! Pushes a query's LIMIT down to its subqueries, so that they do not fill windows that are never read.
 //!
-//! A bound never changes a result. There are two kinds:
+//! The pushed-down limit never changes a result. There are two cases:
 //!
-//! - A query that returns the rows of a subquery one for one needs exactly OFFSET + LIMIT rows of each
-//!   series.
-//! - A query with a condition or a call needs an unknown number. If the subquery's complete fill would exceed
-//!   the window limit, the subquery produces a [`Prefix`] of each series instead. The query then fails only
-//!   if it needs more rows.
+//! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
+//! - A query with a condition or a call needs an unknown number of rows. If the subquery's complete fill
+//!   would exceed the window limit, the subquery produces a [`Prefix`] of each series instead. The query then
+//!   fails only if it needs more rows.
 
 use tidemark_influxql::ast::Fill;
 
@@ -22,7 +21,7 @@ const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
 /// A prefix is capped at the window limit divided by this value, because its rows are copied.
 const PREFIX_DIVISOR: u64 = 8;
 
-/// Bounds the subqueries of `plan` at every depth. `windows_max` is the most windows that a fill may have.
+/// Limits the subqueries of `plan` at every depth. `windows_max` is the maximum number of windows in a fill.
 pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     let (rows_needed, is_raw, has_one_source) =
         (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
@@ -54,10 +53,10 @@ fn bound(plan: &mut Plan, rows: u64) {
     }
 }
 
-/// Returns whether [`bound`] leaves the first rows of every series as they are.
+/// Returns whether [`apply_row_limit`] leaves the first rows of every series unchanged.
 fn can_bound(plan: &Plan) -> bool {
-    // Paging of regrouped rows restarts whenever the inner tags change, and the rows are sorted if they
-    // arrive out of order.
+    // OFFSET and LIMIT of regrouped rows restart whenever the inner tags change, and the rows are sorted if
+    // they arrive out of order.
     let is_paged = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
     if plan.is_regrouped() && (is_paged || plan.reads_subquery()) {
         return false;

@@ -43,7 +43,7 @@ pub struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
-    /// For a regrouped subquery with calls, the most rows that the outer query reads from each of its series.
+    /// For a regrouped subquery with calls, the maximum number of rows that the outer query reads per series.
     pub regrouped_rows_max: u64,
     /// The inclusive time range to read. It can exceed the query's range because some calls look back.
     pub read_range: (i64, i64),

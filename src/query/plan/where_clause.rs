@@ -218,10 +218,11 @@ mod tests {
     fn field_types_are_added_only_when_missing() {
         let measurement = test_measurement();
         let sources = [ResolvedSource::Measurement(measurement)];
-        let condition = parse_expr("a = 'x' OR b = 'y' OR v::float > 1").expect("parses");
+        let condition =
+            parse_expr("a = 'x' OR b = 'y' OR v::float > 1").expect("failed to parse the condition");
         assert!(matches!(with_field_types(&condition, &sources), Cow::Borrowed(_)));
-        let condition = parse_expr("a = 'x' OR v > 1").expect("parses");
-        let expected = parse_expr("a = 'x' OR v::integer > 1").expect("parses");
+        let condition = parse_expr("a = 'x' OR v > 1").expect("failed to parse the condition");
+        let expected = parse_expr("a = 'x' OR v::integer > 1").expect("failed to parse the condition");
         assert_eq!(with_field_types(&condition, &sources).into_owned(), expected);
     }
 
@@ -232,7 +233,9 @@ mod tests {
             value: value.as_bytes().to_vec(),
         };
         let or = |values: &[&str]| TagFilter::Or(values.iter().map(|value| equal("a", value)).collect());
-        let filter = |text: &str| tag_filter(&parse_expr(text).expect("parses"), &test_measurement());
+        let filter = |text: &str| {
+            tag_filter(&parse_expr(text).expect("failed to parse the condition"), &test_measurement())
+        };
         assert_eq!(
             filter("a = '1' OR a = '2' OR a = '3' OR (a = '4' OR a = '5')"),
             Some(or(&["1", "2", "3", "4", "5"]))

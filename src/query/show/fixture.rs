@@ -33,8 +33,9 @@ impl ChunkStream for NoStream {
 
 fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
     let tag = |name: &[u8]| series_key::tag_value(key, name).unwrap_or_default().into_owned();
-    let search =
-        |pattern: &str, value: &[u8]| regex::bytes::Regex::new(pattern).expect("compiles").is_match(value);
+    let search = |pattern: &str, value: &[u8]| {
+        regex::bytes::Regex::new(pattern).expect("invalid regex").is_match(value)
+    };
     match filter {
         TagFilter::Equal { name, value } => tag(name) == *value,
         TagFilter::NotEqual { name, value } => tag(name) != *value,
@@ -52,7 +53,7 @@ impl FakeSource {
         use FieldType::*;
         let mut meta = ClusterMeta::default();
         let create = |name: &str| Command::CreateDatabase { name: name.into(), spec: None, autocreate: true };
-        tidemark_meta::apply::apply(&mut meta, &create("db0")).expect("created");
+        tidemark_meta::apply::apply(&mut meta, &create("db0")).expect("failed to create the database");
         let series = vec![
             ("cpu,host=server01", vec![("value", Float)], 1),
             ("cpu,host=server01,region=uswest", vec![("value", Float), ("s", String)], 2),

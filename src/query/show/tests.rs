@@ -222,12 +222,15 @@ fn large_results_are_chunked_and_yield() {
         let pace = YieldBudget::new();
         let request =
             ShowContext { database: "db0", retention_policy: "", now: 1, budget_bytes: 0, budget: &pace };
-        let Statement::ShowSeries(show) = parse_statement(statement).expect("parses") else { panic!() };
+        let Statement::ShowSeries(show) = parse_statement(statement).expect("failed to parse the statement")
+        else {
+            panic!()
+        };
         let mut sink = CollectingSink::default();
         let is_ready_without_yield =
             block_on(poll_once(series(&show, &request, &catalog, &mut sink))).is_some();
         sink.series.clear();
-        block_on(series(&show, &request, &catalog, &mut sink)).expect("SHOW SERIES succeeds");
+        block_on(series(&show, &request, &catalog, &mut sink)).expect("SHOW SERIES failed");
         let cells =
             sink.series.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.values[0].get(row)));
         let listed: Vec<_> = cells.collect();

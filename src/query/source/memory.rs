@@ -47,12 +47,12 @@ impl MemorySource {
 
     pub fn create_retention_policy(&mut self, database: &str, name: &str, default: bool) {
         self.create_database(database);
-        if let Some((existing, all)) = self.databases.get_mut(database) {
+        if let Some((default_policy, policies)) = self.databases.get_mut(database) {
             if default {
-                *existing = name.to_string();
+                *default_policy = name.to_string();
             }
-            if !all.iter().any(|existing| existing == name) {
-                all.push(name.to_string());
+            if !policies.iter().any(|existing| existing == name) {
+                policies.push(name.to_string());
             }
         }
     }
