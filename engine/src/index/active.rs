@@ -551,7 +551,7 @@ mod tests {
         assert_eq!(index.key(4321), b"cpu,host=h4321");
         assert_eq!(index.position(1, &vec![b'x'; KEY_BYTES_MAX + 1]), None);
         let long = vec![b'x'; KEY_BYTES_MAX];
-        let position = index.position(1, &long).expect("fits");
+        let position = index.position(1, &long).expect("a key of the maximum length was rejected");
         assert_eq!(index.key(position), long);
     }
 
@@ -580,7 +580,8 @@ mod tests {
                     let key = format!("cpu,host=h{series:03}");
                     let hash = series_key::hash(key.as_bytes());
                     builder.add_series(hash, key.as_bytes());
-                    expected.push(one_by_one.position(hash, key.as_bytes()).expect("key fits"));
+                    let position = one_by_one.position(hash, key.as_bytes());
+                    expected.push(position.expect("failed to insert a series key"));
                 }
                 prop_assert_eq!(batched.positions_of(&builder.finish(1, 1)), expected);
             }

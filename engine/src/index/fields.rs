@@ -72,7 +72,7 @@ pub type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 pub struct FieldTypes {
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
     bytes: u64,
-    /// Number of times that a measurement was removed. See [`look_up`].
+    /// Number of times that a measurement was removed. See [`fetch_types`].
     removal_count: u64,
 }
 
@@ -348,7 +348,7 @@ mod tests {
         let mut checked = mixed;
         checked.set_checked();
         assert_eq!(types.check(GROUP, &checked), TypeCheck::default());
-        let read = Batch::from_bytes(checked.as_bytes().to_vec()).expect("a batch");
+        let read = Batch::from_bytes(checked.as_bytes().to_vec()).expect("failed to decode the batch");
         assert!(read.is_checked() && !filtered.is_checked());
     }
 

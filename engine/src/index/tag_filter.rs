@@ -136,7 +136,7 @@ impl TagMatcher {
         let pattern = regex::bytes::RegexBuilder::new(pattern)
             .size_limit(REGEX_BYTES_MAX)
             .build()
-            .map_err(|error| Error::Invalid(format!("regular expression {pattern}: {error}")))?;
+            .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))?;
         Ok(Self::Matches { name: name.to_vec(), pattern: Box::new(pattern), negated })
     }
 
@@ -296,7 +296,11 @@ mod tests {
             (unlike("_name", "^c"), false),
         ];
         for (filter, want) in cases {
-            assert_eq!(TagMatcher::new(&filter).expect("compiles").matches_key(&key), want, "{filter:?}");
+            assert_eq!(
+                TagMatcher::new(&filter).expect("failed to compile the filter").matches_key(&key),
+                want,
+                "{filter:?}"
+            );
         }
         assert!(TagMatcher::new(&like("host", "(")).is_err());
     }
@@ -304,7 +308,7 @@ mod tests {
     #[test]
     fn single_tag_condition_is_evaluated_on_the_value() {
         let filter = TagFilter::Equal { name: b"host".to_vec(), value: b"a".to_vec() };
-        let matcher = TagMatcher::new(&filter).expect("compiles");
+        let matcher = TagMatcher::new(&filter).expect("failed to compile the filter");
         assert_eq!(matcher.matches_value(b"host", b"a"), Some(true));
         assert_eq!(matcher.matches_value(b"rack", b"a"), None);
     }

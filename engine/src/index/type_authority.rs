@@ -242,17 +242,20 @@ mod tests {
             let authority = open(&disk);
             let float = definition("m", "v", FieldType::Float);
             let other = definition("n", "v", FieldType::Integer);
-            authority.register(group, &[float.clone(), other.clone()]).await.expect("types are registered");
+            authority
+                .register(group, &[float.clone(), other.clone()])
+                .await
+                .expect("failed to register field types");
 
             let disk = disk.crash();
             let authority = open(&disk);
             let late = definition("m", "v", FieldType::String);
             assert_eq!(authority.register(group, &[late]).await, Ok(vec![float.clone()]));
-            authority.remove_measurement(group, b"m").await.expect("measurement is removed");
+            authority.remove_measurement(group, b"m").await.expect("failed to remove the measurement");
 
             let disk = disk.crash();
             let types = RefCell::default();
-            read_types(&disk, &types, &Rc::default(), group).await.expect("journal is read");
+            read_types(&disk, &types, &Rc::default(), group).await.expect("failed to read the journal");
             assert_eq!(types.borrow().field_type(group, b"m", b"v"), None);
             assert_eq!(types.borrow().field_type(group, b"n", b"v"), Some(FieldType::Integer));
         });
