@@ -161,7 +161,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
                 None => break,
                 Some(CursorItem::Rows(rows)) => {
                     let has_value = self.add_rows(state, series, rows).await;
-                    is_found.iter_mut().zip(has_value).for_each(|(found, has_value)| *found |= has_value);
+                    is_found.iter_mut().zip(has_value).for_each(|(flag, has_value)| *flag |= has_value);
                 }
                 Some(CursorItem::Unread(unread)) => {
                     self.add_block(state, series, &cursor, unread, &missing, &mut candidates, &mut is_found)
@@ -214,8 +214,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
             .collect()
     }
 
-    /// Aggregates an unread block for the given calls. Sets `is_found`, which may be empty, for calls that
-    /// got a value.
+    /// Aggregates an unread block for `calls`. Sets `is_resolved`, which may be empty, for calls that got a
+    /// value.
     async fn add_block(
         &self,
         state: &mut AggregationState,
@@ -353,13 +353,13 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let mut has_value = Vec::with_capacity(calls.len());
         for call in calls {
             self.sources.pace.consume(CALL_NS + VALUE_NS * rows.len() as u64).await;
-            let Output::Field { field_index: wanted, as_type, cast } =
+            let Output::Field { field_index, as_type, cast } =
                 &self.projection.outputs[self.calls[*call].column]
             else {
                 has_value.push(false);
                 continue;
             };
-            let name = &self.projection.fields[*wanted];
+            let name = &self.projection.fields[*field_index];
             let stored = finder.position(name).map(|at| &rows.columns[at]);
             let column = stored.and_then(|column| {
                 if column.field_type() == *as_type {
@@ -385,11 +385,11 @@ impl<D: Disk> PartialAggregator<'_, D> {
         unread: &UnreadBlock,
     ) -> StatsOutcome {
         let PartialCall { column, kind } = self.calls[call];
-        let Output::Field { field_index: wanted, as_type, cast } = &self.projection.outputs[column] else {
+        let Output::Field { field_index, as_type, cast } = &self.projection.outputs[column] else {
             return StatsOutcome::Skip;
         };
         let block = &unread.block;
-        let stats = match self.sources.column_stats(block, &self.projection.fields[*wanted]) {
+        let stats = match self.sources.column_stats(block, &self.projection.fields[*field_index]) {
             None => return StatsOutcome::Read,
             Some(None) => return StatsOutcome::Skip,
             Some(Some(stats)) => stats,

@@ -153,7 +153,7 @@ impl Cursor {
             let others: Vec<usize> = (0..self.inputs.len())
                 .filter(|other| {
                     let extent = self.inputs[*other].extent(self.time, self.descending);
-                    *other != input && extent.is_some_and(|(near, _)| near <= far)
+                    *other != input && extent.is_some_and(|(start, _)| start <= far)
                 })
                 .collect();
             if let Some(unlisted) =
@@ -247,13 +247,13 @@ impl Cursor {
         key: &[u8],
         fields: &[Vec<u8>],
     ) -> Result<()> {
-        let CursorInput { location: found, span, was_listed: is_listed_before, .. } = &self.inputs[input];
+        let CursorInput { location, span, was_listed, .. } = &self.inputs[input];
         // Use the hint only for the first listing. If that was not enough, all remaining blocks may be
         // needed.
         let hint = LimitHint { rows: self.rows_hint, descending: self.descending };
-        let hint = (!is_listed_before).then_some(hint);
+        let hint = (!was_listed).then_some(hint);
         let time = TimeRange::new(self.time.start.max(span.start), self.time.end.min(span.end));
-        let listed = sources.list(found, key, fields, time, hint).await?;
+        let listed = sources.list(location, key, fields, time, hint).await?;
         let mut blocks = VecDeque::from(listed.blocks);
         if self.descending {
             blocks.make_contiguous().reverse();
@@ -358,7 +358,7 @@ impl Cursor {
     }
 
     /// Takes rows from the heads of these inputs, up to the time at which the first head ends, and splits
-    /// them into batches that are small enough to merge. All inputs must overlap the nearest one.
+    /// them into batches that are small enough to merge. All inputs must overlap the one that starts first.
     fn take_up_to_horizon(&mut self, inputs: &[usize]) -> Vec<Vec<Rows>> {
         let descending = self.descending;
         let horizon = inputs

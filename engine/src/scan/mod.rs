@@ -93,13 +93,19 @@ impl<D: Disk> Scan<D> {
         reservation: Option<Reservation>,
     ) -> Result<Self> {
         if let ScanOutput::Partials { calls, window } = &request.output {
-            let is_bad = calls.iter().any(|call| call.column >= request.columns.len());
-            if is_bad || window.is_some_and(|window| window.every <= 0) {
-                return Err(Error::Invalid(
-                    "invalid scan request: an aggregate refers to a missing column, or the window \
-                     length is not positive"
-                        .to_owned(),
-                ));
+            let column_count = request.columns.len();
+            if let Some(call) = calls.iter().find(|call| call.column >= column_count) {
+                return Err(Error::Invalid(format!(
+                    "invalid scan request: an aggregate refers to column {}, but there are only \
+                     {column_count} columns",
+                    call.column
+                )));
+            }
+            if let Some(window) = window.filter(|window| window.every <= 0) {
+                return Err(Error::Invalid(format!(
+                    "invalid scan request: the window length must be positive, but is {} ns",
+                    window.every
+                )));
             }
         }
         let sources = Sources::open(shards, &request.measurement, request.time).await?;

@@ -116,7 +116,7 @@ impl MultiPassReader {
         }))
     }
 
-    /// Runs one pass over all series and stores the next rows in `ordered`.
+    /// Runs one pass over all series and stores the next rows in `sorted_rows`.
     async fn run_pass<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
@@ -240,13 +240,13 @@ impl Pass {
             self.chunks.push(Rc::default());
             self.bytes += CHUNK_BYTES;
         }
-        let number = self.chunks.len() as u32 - 1;
+        let chunk_index = self.chunks.len() as u32 - 1;
         let Some(chunk) = self.chunks.last_mut() else { return };
         let first = chunk.len() as u32;
         self.entries.extend(rows.times.iter().enumerate().map(|(row, time)| RowEntry {
             time: directed_time(*time, context.descending),
             series,
-            chunk: number,
+            chunk: chunk_index,
             row: first + row as u32,
         }));
         self.bytes += rows.bytes();

@@ -122,7 +122,7 @@ impl Projection {
         all
     }
 
-    /// Implements [`project`](Self::project) for rows in which every field has a single column.
+    /// Implements [`project`](Self::project) for rows in which every field has a single type.
     fn project_one_type(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         let mut times = rows.times;
         let mut stored: Vec<Option<Column>> = vec![None; self.fields.len()];
@@ -146,9 +146,12 @@ impl Projection {
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
         for (at, output) in self.outputs.iter().enumerate() {
             columns.push(match output {
-                Output::Field { field_index: wanted, as_type, cast } => {
-                    let column =
-                        if self.is_last_use[at] { stored[*wanted].take() } else { stored[*wanted].clone() };
+                Output::Field { field_index, as_type, cast } => {
+                    let column = if self.is_last_use[at] {
+                        stored[*field_index].take()
+                    } else {
+                        stored[*field_index].clone()
+                    };
                     column
                         .and_then(|column| convert_column(column, *as_type, *cast))
                         .unwrap_or_else(|| Column::absent_rows(*as_type, times.len()))
@@ -176,8 +179,8 @@ impl Projection {
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
         for (output, tag) in self.outputs.iter().zip(&series.tags) {
             columns.push(match output {
-                Output::Field { field_index: wanted, as_type, cast } => {
-                    let column = value(&self.fields[*wanted])?.map(|value| Column::from_value(&value));
+                Output::Field { field_index, as_type, cast } => {
+                    let column = value(&self.fields[*field_index])?.map(|value| Column::from_value(&value));
                     let column = column.and_then(|column| convert_column(column, *as_type, *cast));
                     has_field |= column.is_some();
                     column.unwrap_or_else(|| Column::absent_rows(*as_type, 1))
@@ -193,8 +196,8 @@ impl Projection {
     pub fn keeps_every_row(&self, rows: &Rows) -> bool {
         let finder = rows.finder();
         self.outputs.iter().any(|output| match output {
-            Output::Field { field_index: wanted, as_type, .. } => {
-                let column = finder.position(&self.fields[*wanted]).map(|at| &rows.columns[at]);
+            Output::Field { field_index, as_type, .. } => {
+                let column = finder.position(&self.fields[*field_index]).map(|at| &rows.columns[at]);
                 column.is_some_and(|column| column.present.is_none() && column.field_type() == *as_type)
             }
             Output::Tag { .. } => false,
@@ -238,7 +241,7 @@ impl Projection {
 impl Output {
     fn field_index(&self) -> Option<usize> {
         match self {
-            Self::Field { field_index: wanted, .. } => Some(*wanted),
+            Self::Field { field_index, .. } => Some(*field_index),
             Self::Tag { .. } => None,
         }
     }
@@ -325,9 +328,11 @@ mod tests {
         floats.push(Some(&Value::Float(-2.7)));
         floats.push(None);
         assert_eq!(convert_column(floats.clone(), FieldType::Integer, false), None);
-        let integers = convert_column(floats.clone(), FieldType::Integer, true).expect("a cast");
+        let integers = convert_column(floats.clone(), FieldType::Integer, true)
+            .expect("failed to cast floats to integers");
         assert_eq!((integers.get(0), integers.get(1)), (Some(Value::Integer(-2)), None));
-        let back = convert_column(integers, FieldType::Float, false).expect("a promotion");
+        let back =
+            convert_column(integers, FieldType::Float, false).expect("failed to promote integers to floats");
         assert_eq!(back.get(0), Some(Value::Float(-2.0)));
         assert_eq!(convert_column(floats, FieldType::String, true), None);
     }

@@ -89,7 +89,7 @@ pub struct ScanGroup {
 
 /// A part of a scan's result, with about a thousand rows.
 ///
-/// Groups are sorted by their values, and a group's chunks are consecutive, with rows in time order. Both
+/// Tag sets are sorted by their values, and a tag set's chunks are consecutive, with rows in time order. Both
 /// orders are reversed in a descending scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScanChunk {
@@ -117,8 +117,7 @@ pub enum ScanChunk {
 impl ScanChunk {
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
-        let string_bytes =
-            |texts: &[Vec<u8>]| texts.iter().map(|string_bytes| string_bytes.len() + 24).sum::<usize>();
+        let string_bytes = |strings: &[Vec<u8>]| strings.iter().map(|text| text.len() + 24).sum::<usize>();
         let bytes = match self {
             Self::Rows { group, times, columns, series, series_keys } => {
                 let columns: usize = columns.iter().map(Column::bytes).sum();

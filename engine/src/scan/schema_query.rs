@@ -127,7 +127,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         Sources::open(self.shards.clone(), measurement, self.request.time).await
     }
 
-    /// Calls `each` for every series of the measurement that is not deleted, in key order, until it returns
+    /// Calls `visit` for every series of the measurement that is not deleted, in key order, until it returns
     /// false.
     async fn each_series(
         &self,

@@ -29,7 +29,7 @@ pub enum TagSets<D: Disk> {
     One(Option<SeriesStream<D>>),
     Many {
         listed: BTreeMap<Vec<Vec<u8>>, SeriesList>,
-        /// The last tag set in `listed`, if more tag sets follow it.
+        /// The last tag set in `tag_sets`, if more tag sets follow it.
         more_after: Option<Vec<Vec<u8>>>,
     },
 }

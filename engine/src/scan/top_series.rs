@@ -109,13 +109,18 @@ mod tests {
 
     fn first(order: &SeriesOrder, rows: Option<&Expr>, count_max: usize, keys: &[&str]) -> Vec<String> {
         let budget = Budget::new(1_000, None);
-        let mut first = TopSeries::new(order, rows, count_max, &budget).expect("compiles");
+        let mut first =
+            TopSeries::new(order, rows, count_max, &budget).expect("failed to compile the row filter");
         let mut keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
         keys.sort();
         for key in keys {
-            first.offer(key).expect("retained series fit in the budget");
+            first.offer(key).expect("selected series exceeded the budget");
         }
-        first.into_keys().into_iter().map(|key| String::from_utf8(key).expect("valid UTF-8")).collect()
+        first
+            .into_keys()
+            .into_iter()
+            .map(|key| String::from_utf8(key).expect("series key is not valid UTF-8"))
+            .collect()
     }
 
     #[test]

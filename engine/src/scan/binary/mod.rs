@@ -96,10 +96,10 @@ impl BinaryCodec for PartialCall {
 impl BinaryCodec for ScanOutput {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Rows { limit, lookahead: ahead } => {
+            Self::Rows { limit, lookahead } => {
                 out.push(0);
                 limit.put(out);
-                ahead.put(out);
+                lookahead.put(out);
             }
             Self::Partials { window, calls } => {
                 out.push(1);
@@ -323,7 +323,7 @@ impl BinaryCodec for ScanChunk {
                 let chunk = Self::Partials { group, windows: times, partials };
                 if is_consistent { Ok(chunk) } else { Err(Malformed("partial aggregate chunk")) }
             }
-            _ => Err(Malformed("chunk")),
+            _ => Err(Malformed("scan chunk kind")),
         }
     }
 }
@@ -351,13 +351,13 @@ fn put_times(out: &mut Vec<u8>, times: &[i64]) {
 }
 
 fn take_times(bytes: &mut &[u8]) -> Result<Vec<i64>, Malformed> {
-    let count = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("count"))?;
+    let count = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("timestamp count"))?;
     take_numbers(bytes, count)
 }
 
 impl ScanChunk {
-    /// Returns whether this chunk has the shape that `request` specifies. Merging relies on all chunks having
-    /// the same column types.
+    /// Returns whether this chunk has the columns and dimensions that `request` specifies. Merging relies on
+    /// all chunks having the same column types.
     pub fn matches_request(&self, request: &ScanRequest) -> bool {
         let group = match self {
             Self::Rows { group, .. } | Self::Partials { group, .. } => group,

@@ -13,7 +13,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn field_type() -> impl Strategy<Value = FieldType> {
-    (0u8..5).prop_map(|byte| FieldType::from_byte(byte).expect("a type"))
+    (0u8..5).prop_map(|byte| FieldType::from_byte(byte).expect("invalid field type byte"))
 }
 
 /// Excludes NaN, which is not equal to itself.
@@ -92,7 +92,8 @@ fn expr() -> impl Strategy<Value = Expr> {
         value().prop_map(Expr::Literal),
     ];
     leaf.prop_recursive(6, 40, 3, |inner| {
-        let op = (0u8..16).prop_map(|number| decode_exact::<BinaryOp>(&[number]).expect("an operator"));
+        let op = (0u8..16)
+            .prop_map(|number| decode_exact::<BinaryOp>(&[number]).expect("failed to decode an operator"));
         prop_oneof![
             (op, inner.clone(), inner.clone()).prop_map(|(op, left, right)| Expr::Binary {
                 op,
@@ -111,12 +112,14 @@ fn expr() -> impl Strategy<Value = Expr> {
 }
 
 fn output() -> impl Strategy<Value = ScanOutput> {
-    let kind = (0u8..6).prop_map(|number| decode_exact::<PartialKind>(&[number]).expect("a kind"));
+    let kind = (0u8..6).prop_map(|number| {
+        decode_exact::<PartialKind>(&[number]).expect("failed to decode an aggregate kind")
+    });
     let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });
     let window = prop::option::of((any::<i64>(), any::<i64>()))
         .prop_map(|window| window.map(|(every, offset)| Window { every, offset }));
     prop_oneof![
-        (any::<u64>(), any::<bool>()).prop_map(|(limit, ahead)| ScanOutput::Rows { limit, lookahead: ahead }),
+        (any::<u64>(), any::<bool>()).prop_map(|(limit, lookahead)| ScanOutput::Rows { limit, lookahead }),
         (window, prop::collection::vec(call, 0..3))
             .prop_map(|(window, calls)| ScanOutput::Partials { window, calls }),
     ]
@@ -213,7 +216,7 @@ fn assert_consistent(chunk: &ScanChunk) {
 
 #[test]
 fn schema_queries_and_replies_round_trip() {
-    for what in [
+    for kind in [
         SchemaQueryKind::Measurements,
         SchemaQueryKind::Schema,
         SchemaQueryKind::Series,
@@ -230,7 +233,7 @@ fn schema_queries_and_replies_round_trip() {
             measurements: Some(vec![b"cpu".to_vec()]),
             time: TimeRange::ALL,
             series: Some(TagFilter::Constant(true)),
-            kind: what,
+            kind,
             limit: 7,
             budget_bytes: 1 << 40,
         });

@@ -224,7 +224,7 @@ impl Node {
                 let function = math::Function::by_name(name)
                     .filter(|function| function.arity() == arguments.len())
                     .ok_or_else(|| {
-                        Error::Invalid(format!("no function {name} that takes {} arguments", arguments.len()))
+                        Error::Invalid(format!("unknown function {name} with {} arguments", arguments.len()))
                     })?;
                 let arguments = arguments
                     .iter()
@@ -388,7 +388,7 @@ fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
     regex::bytes::RegexBuilder::new(pattern)
         .size_limit(REGEX_BYTES_MAX)
         .build()
-        .map_err(|error| Error::Invalid(format!("regular expression {pattern}: {error}")))
+        .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }
 
 fn type_of(node: &Node, types: &[Option<FieldType>], division: Division) -> Option<FieldType> {

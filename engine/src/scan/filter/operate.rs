@@ -189,7 +189,7 @@ pub(super) enum Side<'a, T: Copy> {
     Vector(Cow<'a, [T]>),
 }
 
-/// Applies `each` to every row, without expanding scalars to vectors.
+/// Calls `apply` for every row, without expanding scalars to vectors.
 #[inline]
 pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
     left: &Side<'_, A>,

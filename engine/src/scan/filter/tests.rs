@@ -52,7 +52,7 @@ fn column(name: &[u8]) -> Option<Column> {
 const TIMES: [i64; 4] = [10, 20, 30, 40];
 
 fn specialize(expr: &Expr) -> (SeriesProgram, Vec<Option<Column>>, Program) {
-    let program = Program::compile(expr, Division::Integer).expect("valid expression");
+    let program = Program::compile(expr, Division::Integer).expect("failed to compile the expression");
     let key = SeriesKey::build(b"m", &[(b"host", b"a b"), (b"zone", b"eu")]).0;
     let columns = program.fields().iter().map(|name| column(name)).collect();
     (program.for_series(&|name| series_key::tag_value(&key, name)), columns, program)
@@ -164,7 +164,7 @@ fn arithmetic_follows_type_rules_and_never_fails() {
 #[test]
 fn integer_division_in_select_list_returns_float() {
     let expr = binary(field("i"), BinaryOp::Divide, integer(2));
-    let program = Program::compile(&expr, Division::Float).expect("valid expression");
+    let program = Program::compile(&expr, Division::Float).expect("failed to compile the expression");
     let column = column(b"i");
     let got = program.for_series(&|_| None).evaluate(&TIMES, &[column.as_ref()]);
     assert_eq!(got.get(0), Some(Value::Float(2.5)));
@@ -197,7 +197,7 @@ fn math_functions_work_on_numbers() {
 #[test]
 fn tag_conditions_are_evaluated_once_per_series() {
     let match_series = |expr: Expr| {
-        let program = Program::compile(&expr, Division::Integer).expect("valid expression");
+        let program = Program::compile(&expr, Division::Integer).expect("failed to compile the expression");
         program.match_series(&|name| (name == b"host").then_some(Cow::Borrowed(b"a".as_slice())))
     };
     let is = |name: &str, value: &str| binary(tag(name), BinaryOp::Equal, text(value));
@@ -228,10 +228,10 @@ proptest! {
         let (left, right) =
             if swapped { (integer(literal), field("v")) } else { (field("v"), integer(literal)) };
         let program = Program::compile(&binary(left, op, right), Division::Integer);
-        let program = program.expect("valid expression").for_series(&|_| None);
+        let program = program.expect("failed to compile the expression").for_series(&|_| None);
         let times: Vec<i64> = (0..values.len() as i64).collect();
-        let least = *values.iter().min().expect("values is not empty") as f64;
-        let greatest = *values.iter().max().expect("values is not empty") as f64;
+        let least = *values.iter().min().expect("no values were generated") as f64;
+        let greatest = *values.iter().max().expect("no values were generated") as f64;
         let column = Column { data: ColumnData::Integer(values), present: None };
         let passed = program.select(&times, &[Some(&column)]).count();
         prop_assert!(passed == 0 || program.may_pass(&|_| Some((least, greatest))));

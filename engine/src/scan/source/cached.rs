@@ -42,8 +42,8 @@ impl<D: Disk> Sources<D> {
         let last = time.end.min(cache.time_range().end).saturating_sub(1);
         let row_count = cache.row_count(position);
         let (rows, rest) = match (newest, oldest) {
-            (Some(NewestRows { rows, older, rows_scanned: looked_at }), _) => {
-                self.pace.consume(8 * looked_at as u64).await;
+            (Some(NewestRows { rows, older, rows_scanned }), _) => {
+                self.pace.consume(8 * rows_scanned as u64).await;
                 (Some(rows), Some((older.time_min, older.time_max, older.rows)))
             }
             (_, Some(until)) if until < last => {

@@ -343,29 +343,29 @@ impl<D: Disk> Sources<D> {
     /// omitted.
     pub async fn list(
         &self,
-        found: &SeriesLocation,
+        location: &SeriesLocation,
         key: &[u8],
         field_names: &[Vec<u8>],
         time: TimeRange,
         hint: Option<LimitHint>,
     ) -> Result<BlockListing> {
-        let Occurrence { source, position } = found.occurrence;
+        let Occurrence { source, position } = location.occurrence;
         match &self.list[source as usize] {
             Source::Cache(cache) => {
-                Ok(self.list_cached(cache, found.occurrence, field_names, time, hint).await)
+                Ok(self.list_cached(cache, location.occurrence, field_names, time, hint).await)
             }
             Source::File { file, .. } => {
                 let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
-                let found: Rc<[BlockEntry]> = match (&found.blocks, newest) {
-                    (Some(unlisted), Some(rows)) => {
-                        let newest = file.reader.list_newest_blocks(unlisted, time, rows).await?;
+                let found: Rc<[BlockEntry]> = match (&location.blocks, newest) {
+                    (Some(lazy_blocks), Some(rows)) => {
+                        let newest = file.reader.list_newest_blocks(lazy_blocks, time, rows).await?;
                         self.pace.consume(LIST_NEWEST_NS).await;
                         older = newest.older;
                         newest.blocks.into()
                     }
-                    (Some(unlisted), None) => {
-                        let blocks = file.reader.list_blocks(unlisted, time).await?;
+                    (Some(lazy_blocks), None) => {
+                        let blocks = file.reader.list_blocks(lazy_blocks, time).await?;
                         self.pace.consume(LIST_BLOCK_NS * blocks.len() as u64).await;
                         blocks.into()
                     }
@@ -553,7 +553,7 @@ impl<D: Disk> Sources<D> {
         Ok(counts)
     }
 
-    /// Calls `each` with the key of every series of the measurement that has rows in a cache.
+    /// Calls `visit` with the key of every series of the measurement that has rows in a cache.
     pub async fn each_cached_key(&self, mut each: impl FnMut(&[u8])) {
         for source in &self.list {
             let Source::Cache(cache) = source else { continue };

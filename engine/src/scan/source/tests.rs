@@ -28,16 +28,18 @@ fn build_keys(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
 
 async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<SimDisk> {
     let path = format!("data/{number}.tsm");
-    let mut writer = TsmWriter::create(disk, &path, Temperature::Hot).await.expect("created");
+    let mut writer =
+        TsmWriter::create(disk, &path, Temperature::Hot).await.expect("failed to create the file");
     for (at, key) in keys.iter().enumerate() {
-        writer.begin_series(key).expect("in order");
+        writer.begin_series(key).expect("failed to begin a series");
         let mut column = Column::empty(FieldType::Integer);
         column.push(Some(&Value::Integer(number * 100 + at as i64)));
         let field = writer.field(b"f", FieldType::Integer);
-        writer.write_rows(&[number], &[(field, &column)]).await.expect("written");
+        writer.write_rows(&[number], &[(field, &column)]).await.expect("failed to write the file");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("finished");
-    let reader = TsmReader::open(disk, &path, BlockCache::new(1 << 20)).await.expect("opens");
+    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");
+    let reader =
+        TsmReader::open(disk, &path, BlockCache::new(1 << 20)).await.expect("failed to open the file");
     FileSource { reader, masks: None, pinned: None }
 }
 
@@ -47,15 +49,17 @@ async fn collect_series(
     filter: Option<&TagFilter>,
     reads: AccessPattern,
 ) -> Vec<(Vec<u8>, Vec<(u32, Option<Value>)>)> {
-    let mut stream = sources.series(filter, reads).await.expect("a stream");
+    let mut stream = sources.series(filter, reads).await.expect("failed to open the series stream");
     let mut all = Vec::new();
-    while let Some(series) = stream.next(sources).await.expect("read") {
+    while let Some(series) = stream.next(sources).await.expect("failed to read the next series") {
         let mut values = Vec::new();
         for found in &series.occurrences {
             let wanted = [b"f".to_vec()];
-            let listed =
-                sources.list(found, &series.key, &wanted, TimeRange::ALL, None).await.expect("listed");
-            let rows = sources.read(&listed.blocks[0], &wanted).await.expect("read");
+            let listed = sources
+                .list(found, &series.key, &wanted, TimeRange::ALL, None)
+                .await
+                .expect("failed to list blocks");
+            let rows = sources.read(&listed.blocks[0], &wanted).await.expect("failed to read a block");
             values.push((found.occurrence.source, rows.columns[0].get(0)));
         }
         all.push((series.key, values));
@@ -76,7 +80,7 @@ proptest! {
         let filter = value.map(|value| TagFilter::Equal { name: b"t".to_vec(), value: vec![b'a' + value] });
         block_on(async {
             let disk = SimDisk::new(1);
-            disk.create_dir_all("data").await.expect("directory is created");
+            disk.create_dir_all("data").await.expect("failed to create the data directory");
             let mut sources = Vec::new();
             let mut want = std::collections::BTreeMap::<Vec<u8>, Vec<(u32, Option<Value>)>>::new();
             for (number, set) in files.iter().enumerate() {
@@ -91,15 +95,15 @@ proptest! {
                     keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
                 if has_measurement {
                     for key in keys.iter().filter(is_wanted) {
-                        let at = keys.iter().position(|other| other == key).expect("key exists") as i64;
-                        let value = Some(Value::Integer(number as i64 * 100 + at));
+                        let at = keys.iter().position(|other| other == key).expect("key not found");
+                        let value = Some(Value::Integer(number as i64 * 100 + at as i64));
                         want.entry(key.clone()).or_default().push((sources.len() as u32, value));
                     }
                     sources.push(write_file(&disk, number as i64, &keys).await);
                 }
             }
             let sources = Sources::open(vec![ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
-            let sources = sources.expect("opened");
+            let sources = sources.expect("failed to open the sources");
             let want: Vec<_> = want.into_iter().collect();
             use AccessPattern::{Everything, Newest, Oldest};
             for reads in [Newest, Newest, Oldest, Everything] {
@@ -118,9 +122,9 @@ fn regex_filter_yields_after_every_value_and_key() {
     let disk = SimDisk::new(1);
     let keys = build_keys(&(0..100).map(|value| (0, value)).collect::<Vec<_>>());
     let sources = block_on(async {
-        disk.create_dir_all("data").await.expect("directory is created");
+        disk.create_dir_all("data").await.expect("failed to create the data directory");
         let shard = ShardSources::from_files(vec![write_file(&disk, 1, &keys).await]);
-        Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("opened")
+        Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
     });
     // All series match, so the keys are scanned after the tag values.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
@@ -128,15 +132,18 @@ fn regex_filter_yields_after_every_value_and_key() {
         set_preemption_check(is_over);
         let mut found = 0;
         let mut scan = Box::pin(async {
-            let mut stream = sources.series(Some(&filter), AccessPattern::Oldest).await.expect("found");
-            while stream.next(&sources).await.expect("found").is_some() {
+            let mut stream = sources
+                .series(Some(&filter), AccessPattern::Oldest)
+                .await
+                .expect("failed to open the series stream");
+            while stream.next(&sources).await.expect("failed to read the next series").is_some() {
                 found += 1;
             }
         });
-        let count_yields = (0..).take_while(|_| block_on(poll_once(&mut scan)).is_none()).count();
+        let yield_count = (0..).take_while(|_| block_on(poll_once(&mut scan)).is_none()).count();
         drop(scan);
         assert_eq!(found, keys.len());
-        count_yields
+        yield_count
     };
     assert!(
         count_yields(|| true) >= 2 * keys.len() - 1,

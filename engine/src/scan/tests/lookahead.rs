@@ -19,7 +19,7 @@ fn lookahead_order(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> 
 fn check_lookahead_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
     let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: true });
     case.fill(&mut request);
-    let chunks = block_on(run(views, request)).expect("within the budget");
+    let chunks = block_on(run(views, request)).expect("scan failed");
     let got = collect_rows(&chunks, 5);
     let want = all_rows(case);
     assert_eq!(got.len(), want.len());
@@ -36,7 +36,7 @@ fn check_lookahead_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
                 all.iter().filter(|(before, _)| before.is_none_or(|before| before <= end)).count()
             }
         };
-        assert!(got.len() >= needed, "{} rows of {needed}", got.len());
+        assert!(got.len() >= needed, "expected at least {needed} rows, got {}", got.len());
         let sent: Vec<Row> = all.into_iter().map(|(_, row)| row).collect();
         assert_eq!(got[..needed], sent[..needed]);
         // The scan may also return further rows that it had already buffered.
@@ -70,13 +70,13 @@ fn lookahead_stops_after_the_limit() {
     let rows = |limit: u64, descending: bool| {
         let mut request = request(ScanOutput::Rows { limit, lookahead: true });
         request.descending = descending;
-        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("in memory");
+        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("scan failed");
         collect_rows(&chunks, 5).iter().map(|(_, rows)| rows.len()).sum::<usize>()
     };
     let rows_per_series = |limit: u64| {
         let mut request = request(ScanOutput::Rows { limit, lookahead: true });
         request.dimensions = vec![b"host".to_vec(), b"rack".to_vec()];
-        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("in memory");
+        let chunks = block_on(async { run(build_shards(&steps).await, request).await }).expect("scan failed");
         collect_rows(&chunks, 5).iter().map(|(_, rows)| rows.len()).collect::<Vec<_>>()
     };
     assert_eq!(rows_per_series(1), [2; 6], "a whole block must not be read for a single row");

@@ -94,7 +94,8 @@ enum Step {
     Write(Write),
     /// Writes the cache to a file.
     Snapshot,
-    /// Takes a snapshot, then masks the rows in this time range of all series with this index modulo 3.
+    /// Takes a snapshot, then deletes the rows in this time range of all series whose `host` tag is
+    /// `h<index>`.
     Delete(usize, TimeRange),
 }
 
@@ -142,9 +143,10 @@ async fn write_file(
     block_rows: usize,
 ) -> Option<TsmReader<SimDisk>> {
     let steps: Vec<Step> = writes.iter().cloned().map(Step::Write).collect();
-    let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await.expect("created");
+    let mut writer =
+        TsmWriter::create(disk, path, Temperature::Hot).await.expect("failed to create the file");
     for (key, rows) in build_model(&steps) {
-        writer.begin_series(&key).expect("in order");
+        writer.begin_series(&key).expect("failed to begin a series");
         let rows: Vec<_> = rows.into_iter().collect();
         for part in rows.chunks(block_rows) {
             let times: Vec<i64> = part.iter().map(|row| row.0).collect();
@@ -158,11 +160,11 @@ async fn write_file(
                 }
             }
             let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
-            writer.write_rows(&times, &columns).await.expect("written");
+            writer.write_rows(&times, &columns).await.expect("failed to write the file");
         }
     }
-    writer.finish((1, 1), (1, 1)).await.expect("finished")?;
-    Some(TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("opens"))
+    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file")?;
+    Some(TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("failed to open the file"))
 }
 
 /// Builds the shards that result from these steps.
@@ -173,12 +175,12 @@ async fn build_shards(steps: &[Step]) -> Vec<ShardSources<SimDisk>> {
 /// Builds the shards that result from these steps, with `block_rows` rows per file block.
 async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<ShardSources<SimDisk>> {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data").await.expect("directory is created");
+    disk.create_dir_all("data").await.expect("failed to create the data directory");
     let mut shards = Vec::new();
     for (number, part) in [0..SHARD_SPLIT, SHARD_SPLIT..i64::MAX].into_iter().enumerate() {
         let mut cached: Vec<Write> = Vec::new();
         let mut files: Vec<TsmReader<SimDisk>> = Vec::new();
-        // Each delete has a series, a time range, and the number of files that it masks.
+        // Each delete has a host index, a time range, and the number of files that it masks.
         let mut deletes: Vec<(usize, TimeRange, usize)> = Vec::new();
         for step in steps {
             if let Step::Write(write) = step {
@@ -211,7 +213,11 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
         insert(&shard, &cached);
         shards.push(ShardSources {
             files,
-            cache: shard.view(&disk, &BlockCache::new(1 << 20)).await.expect("a view").cache,
+            cache: shard
+                .view(&disk, &BlockCache::new(1 << 20))
+                .await
+                .expect("failed to get a shard view")
+                .cache,
         });
     }
     shards
@@ -268,7 +274,7 @@ fn collect_rows(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<
         if all.last().is_none_or(|(values, _)| *values != group.values) {
             all.push((group.values.clone(), Vec::new()));
         }
-        let rows = &mut all.last_mut().expect("pushed above").1;
+        let rows = &mut all.last_mut().expect("no tag set was started").1;
         for (at, time) in times.iter().enumerate() {
             let values = got.iter().map(|column| column.get(at)).collect();
             rows.push((*time, series_keys[series[at] as usize].clone(), values));
@@ -386,7 +392,7 @@ fn check_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
     let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: false });
     case.fill(&mut request);
     request.budget_bytes = case.budget;
-    let chunks = block_on(run(views, request)).expect("within the budget");
+    let chunks = block_on(run(views, request)).expect("scan failed");
     let mut want = all_rows(case);
     if case.limit > 0 {
         want.iter_mut().for_each(|(_, rows)| rows.truncate(case.limit as usize));
@@ -472,8 +478,8 @@ fn scan_enforces_budget_and_releases_memory() {
     let views = block_on(build_shards(&plain_writes(100)));
     let scan =
         block_on(Scan::from_sources(views, request(ScanOutput::Rows { limit: 0, lookahead: false }), None));
-    let mut scan = scan.expect("valid request");
-    while block_on(scan.next()).expect("within the budget").is_some() {}
+    let mut scan = scan.expect("failed to start the scan");
+    while block_on(scan.next()).expect("scan failed").is_some() {}
     assert_eq!(scan.used_bytes(), 0);
 }
 
@@ -487,7 +493,7 @@ fn merge_accounts_for_buffered_rows() {
         // Compared with one row per series, each extra row needs at least an 8-byte timestamp and a float.
         assert!(
             peak(200, lookahead) >= peak(6, lookahead) + 16 * 190,
-            "{} {}",
+            "peak memory {} does not cover the buffered rows (baseline {})",
             peak(200, lookahead),
             peak(6, lookahead)
         );
@@ -510,7 +516,7 @@ async fn shard_with_many_series(series: u32, rows: i64) -> Vec<ShardSources<SimD
         }
         shard.insert(&builder.finish(1, 1), 0, 1);
     }
-    let cache = shard.view(&disk, &BlockCache::new(1 << 20)).await.expect("a view").cache;
+    let cache = shard.view(&disk, &BlockCache::new(1 << 20)).await.expect("failed to get a shard view").cache;
     vec![ShardSources { files: Vec::new(), cache }]
 }
 
@@ -519,10 +525,10 @@ fn rows_and_peak(
     request: &ScanRequest,
     views: &[ShardSources<SimDisk>],
 ) -> (Vec<(Vec<Vec<u8>>, Vec<Row>)>, u64) {
-    let mut scan =
-        block_on(Scan::from_sources(views.to_vec(), request.clone(), None)).expect("valid request");
+    let mut scan = block_on(Scan::from_sources(views.to_vec(), request.clone(), None))
+        .expect("failed to start the scan");
     let mut chunks = Vec::new();
-    while let Some(chunk) = block_on(scan.next()).expect("within the budget") {
+    while let Some(chunk) = block_on(scan.next()).expect("scan failed") {
         chunks.push(chunk);
     }
     assert_eq!(scan.used_bytes(), 0);
@@ -552,7 +558,7 @@ fn limit_one_memory_is_independent_of_series_count() {
     first.columns = vec![field("i", FieldType::Integer)];
     let (rows, peak) = rows_and_peak(&first, &block_on(shard_with_many_series(20_000, 2)));
     assert_eq!(rows[0].1.len(), 1);
-    assert!(peak < 1_000, "{peak} bytes");
+    assert!(peak < 1_000, "LIMIT 1 used {peak} bytes");
 }
 
 #[test]
@@ -570,7 +576,7 @@ fn newest_rows_of_long_cached_series_are_read_separately() {
         for cache in build_shards(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&YieldBudget::new()).await.iter() {
                 let rows = cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await;
-                let rows = rows.expect("series is in the cache");
+                let rows = rows.expect("series is missing from the cache");
                 let fields: Vec<Vec<u8>> = rows.fields.iter().map(|field| field.name.clone()).collect();
                 let Some(newest) = cache.newest(position, TimeRange::ALL, &fields, usize::MAX) else {
                     assert!(rows.len() <= 16);
@@ -595,8 +601,10 @@ fn first_rows_of_long_cached_series_are_read_separately() {
         let (pace, mut checked) = (YieldBudget::new(), 0);
         for cache in build_shards(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&pace).await.iter() {
-                let all =
-                    cache.read(position, ReadSelection::ALL, &pace).await.expect("series is in the cache");
+                let all = cache
+                    .read(position, ReadSelection::ALL, &pace)
+                    .await
+                    .expect("series is missing from the cache");
                 for start in [0, all.len() / 2] {
                     let time = TimeRange::new(all.times[start], i64::MAX);
                     let Some(until) = cache.time_of_first(position, time, 3) else {
@@ -634,7 +642,7 @@ fn schema_queries_omit_deleted_series() {
         block_on(async {
             schema_query::query_schema_from_sources(build_shards(steps).await, &request, None).await
         })
-        .expect("in memory")
+        .expect("schema query failed")
     };
     let names =
         |names: &[&str]| -> Vec<Vec<u8>> { names.iter().map(|name| name.as_bytes().to_vec()).collect() };

@@ -60,7 +60,7 @@ fn check_partials(
         .collect();
     let mut request = request(ScanOutput::Partials { window, calls: calls.clone() });
     case.fill(&mut request);
-    let chunks = block_on(run(views, request)).expect("within the budget");
+    let chunks = block_on(run(views, request)).expect("scan failed");
     let mut want = Vec::new();
     for (values, rows) in case.expected() {
         let mut windows: BTreeMap<i64, Vec<_>> = BTreeMap::new();
@@ -143,9 +143,10 @@ proptest! {
 /// block, the floats decrease and the integers increase.
 async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data").await.expect("directory is created");
-    let mut writer = TsmWriter::create(&disk, "data/1.tsm", Temperature::Hot).await.expect("created");
-    writer.begin_series(&key(0)).expect("in order");
+    disk.create_dir_all("data").await.expect("failed to create the data directory");
+    let mut writer =
+        TsmWriter::create(&disk, "data/1.tsm", Temperature::Hot).await.expect("failed to create the file");
+    writer.begin_series(&key(0)).expect("failed to begin a series");
     let fields = [writer.field(b"f", FieldType::Float), writer.field(b"i", FieldType::Integer)];
     for block in 0..blocks {
         let times: Vec<i64> = (0..1_000).map(|row| block * 1_000 + row).collect();
@@ -156,9 +157,9 @@ async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
             columns[1].push(Some(&Value::Integer(value + 100 * block)));
         }
         let columns: Vec<_> = fields.into_iter().zip(&columns).collect();
-        writer.write_rows(&times, &columns).await.expect("written");
+        writer.write_rows(&times, &columns).await.expect("failed to write the file");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("finished");
+    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");
     disk
 }
 
@@ -169,9 +170,10 @@ fn aggregates_use_statistics_instead_of_reading_blocks() {
     let reads = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
         block_on(async {
             let cache = BlockCache::new(1 << 20);
-            let reader = TsmReader::open(&disk, "data/1.tsm", cache.clone()).await.expect("opens");
+            let reader =
+                TsmReader::open(&disk, "data/1.tsm", cache.clone()).await.expect("failed to open the file");
             let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
-            let view = shard.view(&disk, &cache).await.expect("a view");
+            let view = shard.view(&disk, &cache).await.expect("failed to get a shard view");
             let sources = ShardSources {
                 files: vec![FileSource { reader, masks: None, pinned: None }],
                 cache: view.cache,
@@ -183,9 +185,9 @@ fn aggregates_use_statistics_instead_of_reading_blocks() {
                 let output = ScanOutput::Partials { window, calls: calls.collect() };
                 run(vec![sources.clone()], ScanRequest { rows, ..request(output) })
             };
-            scan(&[PartialKind::Count], None, None).await.expect("scan succeeds");
+            scan(&[PartialKind::Count], None, None).await.expect("scan failed");
             let before = disk.reads();
-            scan(kinds, every, rows).await.expect("scan succeeds");
+            scan(kinds, every, rows).await.expect("scan failed");
             disk.reads() - before
         })
     };
