@@ -265,7 +265,7 @@ mod tests {
         let cache = BlockCache::new(100_000);
         cache.put(0, 0, bytes(1000));
         for offset in 1..1000 {
-            assert!(cache.get(0, 0).is_some(), "{offset}");
+            assert!(cache.get(0, 0).is_some(), "frequently used entry was evicted at offset {offset}");
             cache.put(0, offset, bytes(1000));
             assert!(cache.bytes() <= 100_000);
         }
@@ -308,7 +308,7 @@ mod tests {
         for offset in 0..100 {
             cache.put_written(file, offset, || Some(bytes(1000)));
         }
-        assert!((25_000..27_000).contains(&cache.bytes()), "{}", cache.bytes());
+        assert!((25_000..27_000).contains(&cache.bytes()), "cache holds {} bytes", cache.bytes());
     }
 
     #[test]

@@ -424,7 +424,7 @@ impl IndexPage {
         Ok(Some((start..start + length, start + length)))
     }
 
-    /// Appends a series' block entries to `out`, given the range that [`Self::step`] returned.
+    /// Appends a series' block entries to `out`, given the range that [`Self::decode_series`] returned.
     pub fn blocks(
         self: &Rc<Self>,
         entries: Range<usize>,

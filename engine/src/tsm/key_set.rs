@@ -89,7 +89,7 @@ mod tests {
     fn set(first: u32, keys: &[&str]) -> KeySet {
         let mut builder = KeySetBuilder::default();
         (first..).zip(keys).for_each(|(position, key)| builder.add(position, key.as_bytes()));
-        builder.finish().expect("contiguous series")
+        builder.finish().expect("series positions are not contiguous")
     }
 
     #[test]

@@ -24,19 +24,19 @@
 //! ```ignore
 //! let reader = TsmReader::open(&disk, path, cache).await?; // reads the footer and the top level
 //!
-//! Iterate over series in key order, or look them up.
+//! // Iterate over series in key order, or look them up.
 //! let mut cursor = reader.cursor(from_key);
 //! while let Some(series) = cursor.next().await? { … }
 //! reader.find(key, time).await?;
 //! reader.series_at(position, time).await?;
 //! reader.keys_at(&positions).await?;
 //!
-//! Read blocks.
+//! // Read blocks.
 //! reader.summaries(&block)?;                               // column counts and statistics, without I/O
 //! reader.read_block(&block, ColumnSelection::Fields(&fields)).await?;
 //! reader.read_blocks(&blocks, ColumnSelection::All).await?; // as many blocks as fit in one read
 //!
-//! Query the schema and the tag index.
+//! // Query the schema and the tag index.
 //! let schema = reader.schema().await?;
 //! reader.measurement_positions(measurement).await?;
 //! reader.tag_positions(measurement, key, value).await?;

@@ -143,7 +143,7 @@ mod tests {
             for number in 0..20u8 {
                 let path = format!("{number}");
                 disk.put_file(&path, vec![number; 5_000]);
-                files.push(OpenFile::open(&disk, &path, &open).await.expect("opens"));
+                files.push(OpenFile::open(&disk, &path, &open).await.expect("failed to open the file"));
             }
             for round in 0..3 {
                 for (number, file) in files.iter().enumerate() {
@@ -152,9 +152,9 @@ mod tests {
                     assert!(files.iter().filter(is_open).count() <= 3);
                 }
             }
-            let reading = files[7].file().await.expect("opens");
+            let reading = files[7].file().await.expect("failed to reopen the file");
             for file in &files {
-                file.length().await.expect("opens");
+                file.length().await.expect("failed to get the file length");
             }
             assert!(files[7].handle.file.borrow().is_some(), "a file that is being read must stay open");
             drop(reading);

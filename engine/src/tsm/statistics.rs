@@ -220,7 +220,10 @@ mod tests {
         let mut out = Vec::new();
         put(field_type, statistics.as_ref(), count as u64, places, &mut out);
         let mut rest = out.as_slice();
-        assert_eq!(take(field_type, count as u64, &mut rest).expect("decodes"), statistics);
+        assert_eq!(
+            take(field_type, count as u64, &mut rest).expect("failed to decode the statistics"),
+            statistics
+        );
         assert!(rest.is_empty());
         out.len()
     }

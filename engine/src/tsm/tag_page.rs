@@ -187,7 +187,7 @@ mod tests {
                         Ok(true)
                     });
                     prop_assert!(visited.is_ok());
-                    let found = page.find(&key).expect("valid page");
+                    let found = page.find(&key).expect("failed to search the page");
                     prop_assert_eq!(found.map(<[u8]>::to_vec), scanned, "{}", value);
                 }
             }
@@ -206,10 +206,10 @@ mod tests {
             let page = TagPage::new(bytes);
             let found = values.iter().filter(|value| {
                 let key = [&key_prefix(0, Some(0))[..], value.as_bytes()].concat();
-                page.find(&key).expect("valid page").is_some()
+                page.find(&key).expect("failed to search the page").is_some()
             });
             assert!(found.count() > 0);
-            let restarts = page.restarts.get().expect("built by the first lookup");
+            let restarts = page.restarts.get().expect("the first lookup did not build restart points");
             let restart_bytes =
                 restarts.keys.capacity() + restarts.restarts.capacity() * size_of::<RestartPoint>();
             assert!(

@@ -144,7 +144,7 @@ mod tests {
 
     async fn disk() -> SimDisk {
         let disk = SimDisk::new(3);
-        disk.create_dir_all("data").await.expect("create directory");
+        disk.create_dir_all("data").await.expect("failed to create the data directory");
         disk
     }
 
@@ -159,11 +159,14 @@ mod tests {
             let all: BTreeSet<Vec<u8>> = more.into_iter().map(key).chain(source_keys.clone()).collect();
             block_on(async {
                 let disk = disk().await;
-                let reader = write(&disk, "data/1.tsm", &source_keys, None).await.expect("written");
+                let reader = write(&disk, "data/1.tsm", &source_keys, None).await;
+                let reader = reader.expect("failed to write the input");
                 let source = Some((&reader, &source_keys));
-                let merged = write(&disk, "data/2.tsm", &all, source).await.expect("written");
-                merged.verify().await.expect("valid file");
-                assert_eq!(postings_of(&merged).await.expect("reads"), expected_postings(&all));
+                let merged = write(&disk, "data/2.tsm", &all, source).await;
+                let merged = merged.expect("failed to write the output");
+                merged.verify().await.expect("file failed verification");
+                let postings = postings_of(&merged).await.expect("failed to read the postings");
+                assert_eq!(postings, expected_postings(&all));
             });
         }
     }
@@ -173,17 +176,19 @@ mod tests {
         let keys: BTreeSet<Vec<u8>> = (0..40_000).map(|at| key((0, at, (at % 5) as u8))).collect();
         block_on(async {
             let disk = disk().await;
-            let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("written");
-            let schema = reader.schema().await.expect("reads");
+            let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("failed to write the file");
+            let schema = reader.schema().await.expect("failed to read the file");
             assert!(schema.tag_pages.len() > 10, "{} pages", schema.tag_pages.len());
-            let copy = write(&disk, "data/2.tsm", &keys, Some((&reader, &keys))).await.expect("written");
-            copy.verify().await.expect("valid file");
-            let copied = copy.schema().await.expect("reads");
+            let copy = write(&disk, "data/2.tsm", &keys, Some((&reader, &keys)))
+                .await
+                .expect("failed to write the file");
+            copy.verify().await.expect("file failed verification");
+            let copied = copy.schema().await.expect("failed to read the file");
             let page_summaries = |schema: &Schema| -> Vec<(Vec<u8>, u32, u32)> {
                 schema.tag_pages.iter().map(|page| (page.first_key.clone(), page.length, page.crc)).collect()
             };
             assert!(page_summaries(&schema) == page_summaries(&copied));
-            assert_eq!(postings_of(&copy).await.expect("reads"), expected_postings(&keys));
+            assert_eq!(postings_of(&copy).await.expect("failed to read the file"), expected_postings(&keys));
         });
     }
 
@@ -193,15 +198,15 @@ mod tests {
         let more: BTreeSet<Vec<u8>> = keys.iter().cloned().chain([key((2, 1, 1))]).collect();
         block_on(async {
             let disk = disk().await;
-            let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("written");
-            let page = reader.schema().await.expect("reads").tag_pages[0].offset;
+            let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("failed to write the file");
+            let page = reader.schema().await.expect("failed to read the file").tag_pages[0].offset;
             disk.flip_bits("data/1.tsm", page as usize + 9, 4);
             for all in [&keys, &more] {
                 match write(&disk, "data/2.tsm", all, Some((&reader, &keys))).await.err() {
                     Some(Error::Corrupted { file, offset, .. }) => {
                         assert_eq!((file.as_str(), offset), ("data/1.tsm", page));
                     }
-                    other => panic!("{other:?}"),
+                    other => panic!("expected a corruption error, got {other:?}"),
                 }
             }
         });

@@ -382,7 +382,7 @@ mod tests {
                 found.insert(key.to_vec(), positions);
                 Ok(true)
             })
-            .expect("valid page");
+            .expect("failed to decode the tag page");
         }
         found
     }

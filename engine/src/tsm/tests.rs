@@ -22,7 +22,7 @@ type Model = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, BTreeMap<i64, Value>>>;
 
 fn disk() -> SimDisk {
     let disk = SimDisk::new(1);
-    block_on(disk.create_dir_all("data")).expect("create directory");
+    block_on(disk.create_dir_all("data")).expect("failed to create the data directory");
     disk
 }
 
@@ -32,7 +32,7 @@ fn rows_of(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Vec<(
     let columns = fields
         .iter()
         .map(|(name, values)| {
-            let field_type = values.values().next().expect("a value").field_type();
+            let field_type = values.values().next().expect("field has no values").field_type();
             let mut column = Column::empty(field_type);
             times.iter().for_each(|time| column.push(values.get(time)));
             (name.clone(), column)
@@ -42,23 +42,27 @@ fn rows_of(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Vec<(
 }
 
 async fn write_to(disk: &SimDisk, path: &str, model: &Model, temperature: Temperature) -> FileMeta {
-    let writer = TsmWriter::create(disk, path, temperature).await.expect("created");
+    let writer = TsmWriter::create(disk, path, temperature).await.expect("failed to create the file");
     write_with(writer, model).await
 }
 
 async fn write_with(mut writer: TsmWriter<SimDisk>, model: &Model) -> FileMeta {
     for (key, fields) in model {
-        writer.begin_series(key).expect("in order");
+        writer.begin_series(key).expect("failed to begin a series");
         let (times, columns) = rows_of(fields);
         let columns: Vec<_> =
             columns.iter().map(|(name, column)| (writer.field(name, column.field_type()), column)).collect();
-        writer.write_rows(&times, &columns).await.expect("written");
+        writer.write_rows(&times, &columns).await.expect("failed to write the file");
     }
-    writer.finish((1, 1), (9, 2)).await.expect("finished").expect("not empty")
+    writer
+        .finish((1, 1), (9, 2))
+        .await
+        .expect("failed to finish the file")
+        .expect("file is unexpectedly empty")
 }
 
 async fn open(disk: &SimDisk, path: &str) -> TsmReader<SimDisk> {
-    TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("opens")
+    TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("failed to open the file")
 }
 
 /// Reads a whole file into a model.
@@ -81,7 +85,7 @@ async fn read_all(reader: &TsmReader<SimDisk>) -> crate::Result<Model> {
                     (block.min_time, block.max_time)
                 );
                 for (field, column) in &rows.columns {
-                    let field = schema.field(*field).expect("known");
+                    let field = schema.field(*field).expect("field ID is not in the schema");
                     assert_eq!(
                         schema.measurements[field.measurement as usize].name,
                         *series_key::measurement(&series.key)
@@ -139,40 +143,55 @@ fn file_with_many_series_round_trips() {
         let reader = open(&disk, PATH).await;
         assert_eq!(*reader.meta(), meta);
         assert!(reader.page_count() > 2);
-        assert_eq!(read_all(&reader).await.expect("reads"), model);
-        reader.verify().await.expect("valid file");
+        assert_eq!(read_all(&reader).await.expect("failed to read the file"), model);
+        reader.verify().await.expect("file failed verification");
         for (position, key) in model.keys().enumerate() {
-            let found = reader.find(key, TimeRange::ALL).await.expect("reads").expect("series exists");
+            let found = reader
+                .find(key, TimeRange::ALL)
+                .await
+                .expect("failed to read the file")
+                .expect("series not found");
             assert_eq!((found.position, found.blocks.len()), (position as u32, 1));
             let at = reader
                 .series_at(position as u32, TimeRange::ALL)
                 .await
-                .expect("reads")
-                .expect("series exists");
+                .expect("failed to read the file")
+                .expect("series not found");
             assert_eq!(at.key, *key);
-            let next = reader.cursor(&[key, b"!".as_slice()].concat()).next().await.expect("reads");
+            let next = reader
+                .cursor(&[key, b"!".as_slice()].concat())
+                .next()
+                .await
+                .expect("failed to read the file");
             assert_eq!(next.map(|series| series.position), (position < 299).then_some(position as u32 + 1));
         }
-        assert!(reader.find(b"cpu,hostname=x", TimeRange::ALL).await.expect("reads").is_none());
-        assert!(reader.series_at(300, TimeRange::ALL).await.expect("reads").is_none());
+        assert!(
+            reader.find(b"cpu,hostname=x", TimeRange::ALL).await.expect("failed to read the file").is_none()
+        );
+        assert!(reader.series_at(300, TimeRange::ALL).await.expect("failed to read the file").is_none());
         let positions: Vec<u32> = (0..300).step_by(7).collect();
         let keys: Vec<_> = model.keys().step_by(7).cloned().collect();
-        assert_eq!(reader.keys_at(&positions).await.expect("reads"), keys);
+        assert_eq!(reader.keys_at(&positions).await.expect("failed to read the file"), keys);
     });
 }
 
 /// Writes series `a` and `c` with 3 blocks each, and `b` with 2,000 blocks that span several index pages.
 async fn long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
-    let mut writer = TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("created");
+    let mut writer =
+        TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("failed to create the file");
     for (key, rows) in [(b"a", 3_000), (b"b", 1024 * 2000), (b"c", 3_000)] {
-        writer.begin_series(key).expect("in order");
+        writer.begin_series(key).expect("failed to begin a series");
         let field = writer.field(b"v", FieldType::Integer);
         let times: Vec<i64> = (0..rows).map(|row| row * SECOND).collect();
         let values = (0..rows).map(|row| row * 7919 % 1000).collect();
         let column = Column { data: ColumnData::Integer(values), present: None };
-        writer.write_rows(&times, &[(field, &column)]).await.expect("written");
+        writer.write_rows(&times, &[(field, &column)]).await.expect("failed to write the file");
     }
-    let meta = writer.finish((0, 0), (0, 0)).await.expect("finished").expect("not empty");
+    let meta = writer
+        .finish((0, 0), (0, 0))
+        .await
+        .expect("failed to finish the file")
+        .expect("file is unexpectedly empty");
     (meta, open(disk, PATH).await)
 }
 
@@ -185,17 +204,22 @@ fn lazy_block_list_spans_index_pages() {
         };
         let (mut eager_cursor, mut lazy_cursor) = (reader.cursor(b""), reader.cursor(b""));
         let mut found = SeriesEntry::default();
-        while let Some(lazy) = lazy_cursor.next_lazy(&mut found).await.expect("reads") {
-            let series = eager_cursor.next().await.expect("reads").expect("series exists");
+        while let Some(lazy) = lazy_cursor.next_lazy(&mut found).await.expect("failed to read the file") {
+            let series =
+                eager_cursor.next().await.expect("failed to read the file").expect("series not found");
             assert_eq!((&found.key, found.position), (&series.key, series.position));
             let all = spans(&series.blocks);
-            assert_eq!(spans(&reader.list_blocks(&lazy, TimeRange::ALL).await.expect("reads")), all);
+            assert_eq!(
+                spans(&reader.list_blocks(&lazy, TimeRange::ALL).await.expect("failed to read the file")),
+                all
+            );
             let ends = [3_000, 1_000_000, 2_000_000, i64::MAX / SECOND];
             for (rows, end) in
                 [1, 2_000, 400_000, 3_000_000].into_iter().flat_map(|rows| ends.map(|end| (rows, end)))
             {
                 let time = TimeRange::new(1_000 * SECOND, end * SECOND);
-                let newest = reader.list_newest_blocks(&lazy, time, rows).await.expect("reads");
+                let newest =
+                    reader.list_newest_blocks(&lazy, time, rows).await.expect("failed to read the file");
                 let within: Vec<_> =
                     series.blocks.iter().filter(|block| block.overlaps(&time)).cloned().collect();
                 let mut chosen = newest.blocks.clone();
@@ -212,10 +236,11 @@ fn lazy_block_list_spans_index_pages() {
                 };
                 assert!(omitted.iter().all(covers), "`older` must cover all omitted blocks");
             }
-            let newest = reader.list_newest_blocks(&lazy, TimeRange::ALL, 1).await.expect("reads");
+            let newest =
+                reader.list_newest_blocks(&lazy, TimeRange::ALL, 1).await.expect("failed to read the file");
             assert_eq!((newest.blocks.len(), newest.older.is_some()), (1, true));
         }
-        assert!(eager_cursor.next().await.expect("reads").is_none());
+        assert!(eager_cursor.next().await.expect("failed to read the file").is_none());
     });
 }
 
@@ -225,21 +250,31 @@ fn long_series_continues_across_index_pages() {
         let (meta, reader) = long_series(&disk()).await;
         assert!(meta.index_pages > 2 && meta.series == 3);
         for (position, key, blocks) in [(0, b"a", 3), (1, b"b", 2000), (2, b"c", 3)] {
-            let series = reader.find(key, TimeRange::ALL).await.expect("reads").expect("series exists");
+            let series = reader
+                .find(key, TimeRange::ALL)
+                .await
+                .expect("failed to read the file")
+                .expect("series not found");
             assert_eq!((series.position, series.blocks.len()), (position, blocks));
             assert!(series.blocks.is_sorted_by(|a, b| a.max_time < b.min_time));
-            let at = reader.series_at(position, TimeRange::ALL).await.expect("reads").expect("series exists");
+            let at = reader
+                .series_at(position, TimeRange::ALL)
+                .await
+                .expect("failed to read the file")
+                .expect("series not found");
             assert_eq!((at.key, at.blocks.len()), (key.to_vec(), blocks));
         }
         let late = TimeRange::new(2_000_000 * SECOND, TimeRange::ALL.end);
-        let series = reader.find(b"b", late).await.expect("reads").expect("series exists");
+        let series =
+            reader.find(b"b", late).await.expect("failed to read the file").expect("series not found");
         assert!(
             series.blocks.len() < 1999 && series.blocks.last().is_some_and(|block| block.overlaps(&late))
         );
-        let next = reader.cursor(b"b!").next().await.expect("reads").expect("series exists");
+        let next =
+            reader.cursor(b"b!").next().await.expect("failed to read the file").expect("series not found");
         assert_eq!((next.position, next.key.as_slice()), (2, b"c".as_slice()));
-        assert_eq!(reader.keys_at(&[0, 1, 2]).await.expect("reads"), [b"a", b"b", b"c"]);
-        reader.verify().await.expect("valid file");
+        assert_eq!(reader.keys_at(&[0, 1, 2]).await.expect("failed to read the file"), [b"a", b"b", b"c"]);
+        reader.verify().await.expect("file failed verification");
     });
 }
 
@@ -251,10 +286,10 @@ fn tag_index_returns_matching_series() {
         for (key, fields) in devops(3, 2) {
             model.insert([b"mem".as_slice(), &key[3..]].concat(), fields);
         }
-        model.insert(b"lonely".to_vec(), model.values().next().expect("some").clone());
+        model.insert(b"lonely".to_vec(), model.values().next().expect("model is empty").clone());
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
-        let schema = reader.schema().await.expect("reads");
+        let schema = reader.schema().await.expect("failed to read the file");
         assert_eq!(schema.measurement_names(), [b"cpu".as_slice(), b"lonely", b"mem"]);
         assert_eq!(schema.tag_keys_of(b"cpu"), [b"hostname".as_slice(), b"region"]);
         assert!(schema.tag_keys_of(b"lonely").is_empty());
@@ -280,32 +315,36 @@ fn tag_index_returns_matching_series() {
             (b"mem", b"nothing", b"eu-2"),
             (b"disk", b"region", b"eu-2"),
         ] {
-            let found = reader.tag_positions(measurement, tag, value).await.expect("reads");
-            assert_eq!(found, expected(measurement, tag, value));
+            let positions =
+                reader.tag_positions(measurement, tag, value).await.expect("failed to read the file");
+            assert_eq!(positions, expected(measurement, tag, value));
         }
-        assert_eq!(reader.measurement_positions(b"cpu").await.expect("reads").len(), 2000);
-        assert_eq!(reader.measurement_positions(b"lonely").await.expect("reads"), [2000]);
+        assert_eq!(reader.measurement_positions(b"cpu").await.expect("failed to read the file").len(), 2000);
+        assert_eq!(reader.measurement_positions(b"lonely").await.expect("failed to read the file"), [2000]);
         for (measurement, tag) in [(b"cpu", &b"region"[..]), (b"cpu", b"hostname"), (b"mem", b"nothing")] {
-            let (mut found, mut series_count) = (Vec::new(), 0);
-            let mut values = reader.tag_values(measurement, tag).await.expect("reads");
-            while let Some(value) = values.next().await.expect("reads") {
+            let (mut tag_values, mut series_count) = (Vec::new(), 0);
+            let mut values = reader.tag_values(measurement, tag).await.expect("failed to read the file");
+            while let Some(value) = values.next().await.expect("failed to read the file") {
                 let value = value.to_vec();
                 let mut positions = Vec::new();
-                values.positions(&mut positions).expect("reads");
+                values.positions(&mut positions).expect("failed to read the file");
                 assert_eq!(positions, expected(measurement, tag, &value));
                 series_count += positions.len();
-                found.push(value);
+                tag_values.push(value);
             }
-            assert!(values.next().await.expect("reads").is_none(), "an exhausted cursor must stay exhausted");
-            assert!(found.is_sorted());
+            assert!(
+                values.next().await.expect("failed to read the file").is_none(),
+                "an exhausted cursor must stay exhausted"
+            );
+            assert!(tag_values.is_sorted());
             let (count, with_tag) = match tag {
                 b"region" => (3, 2000),
                 b"hostname" => (2000, 2000),
                 _ => (0, 0),
             };
-            assert_eq!((found.len(), series_count), (count, with_tag));
+            assert_eq!((tag_values.len(), series_count), (count, with_tag));
         }
-        reader.verify().await.expect("valid file");
+        reader.verify().await.expect("file failed verification");
     });
 }
 
@@ -318,10 +357,11 @@ fn block_statistics_match_the_values() {
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let mut cursor = reader.cursor(b"");
-        while let Some(series) = cursor.next().await.expect("reads") {
-            for summary in reader.summaries(&series.blocks[0]).expect("reads") {
-                let schema = reader.schema().await.expect("reads");
-                let values = &model[&series.key][&schema.field(summary.field).expect("known").name];
+        while let Some(series) = cursor.next().await.expect("failed to read the file") {
+            for summary in reader.summaries(&series.blocks[0]).expect("failed to read the file") {
+                let schema = reader.schema().await.expect("failed to read the file");
+                let values = &model[&series.key]
+                    [&schema.field(summary.field).expect("field ID is not in the schema").name];
                 let values: Vec<i64> = values
                     .values()
                     .map(|value| match value {
@@ -330,8 +370,8 @@ fn block_statistics_match_the_values() {
                     })
                     .collect();
                 let expected = Aggregates {
-                    min: *values.iter().min().expect("some"),
-                    max: *values.iter().max().expect("some"),
+                    min: *values.iter().min().expect("block has no values"),
+                    max: *values.iter().max().expect("block has no values"),
                     sum: values.iter().sum(),
                     first: values[0],
                     last: values[values.len() - 1],
@@ -350,22 +390,28 @@ fn only_selected_columns_are_read() {
         let model = devops(1, 1000);
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
-        let schema = reader.schema().await.expect("reads");
+        let schema = reader.schema().await.expect("failed to read the file");
         let user = schema.fields_of(b"cpu")[1].0;
-        let series = reader.cursor(b"").next().await.expect("reads").expect("one");
-        let rows =
-            reader.read_block(&series.blocks[0], ColumnSelection::Fields(&[user])).await.expect("reads");
+        let series =
+            reader.cursor(b"").next().await.expect("failed to read the file").expect("file has no series");
+        let rows = reader
+            .read_block(&series.blocks[0], ColumnSelection::Fields(&[user]))
+            .await
+            .expect("failed to read the file");
         assert_eq!((rows.times.len(), rows.columns.len(), rows.columns[0].0), (1000, 1, user));
         let reads = disk.reads();
         assert_eq!(
-            reader.read_block(&series.blocks[0], ColumnSelection::Fields(&[user])).await.expect("reads"),
+            reader
+                .read_block(&series.blocks[0], ColumnSelection::Fields(&[user]))
+                .await
+                .expect("failed to read the file"),
             rows
         );
         assert_eq!(disk.reads(), reads, "the second read must hit the cache");
         let nothing = reader
             .read_block(&series.blocks[0], ColumnSelection::Fields(&[FieldId(99)]))
             .await
-            .expect("reads");
+            .expect("failed to read the file");
         assert_eq!(nothing, BlockRows::default());
     });
 }
@@ -376,21 +422,22 @@ fn following_blocks_are_prefetched() {
         let disk = disk();
         write_to(&disk, PATH, &devops(1, 4000), Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
-        let user = reader.schema().await.expect("reads").fields_of(b"cpu")[1].0;
-        let series = reader.cursor(b"").next().await.expect("reads").expect("one");
+        let user = reader.schema().await.expect("failed to read the file").fields_of(b"cpu")[1].0;
+        let series =
+            reader.cursor(b"").next().await.expect("failed to read the file").expect("file has no series");
         assert_eq!(series.blocks.len(), 4);
         for at in 0..series.blocks.len() {
             let reads = disk.reads();
             let prefetched = reader
                 .read_with_prefetch(&series.blocks[at..], ColumnSelection::Fields(&[user]))
                 .await
-                .expect("reads");
+                .expect("failed to read the file");
             assert_eq!(disk.reads() - reads, u64::from(at == 0), "block {at}");
             let direct = open(&disk, PATH)
                 .await
                 .read_block(&series.blocks[at], ColumnSelection::Fields(&[user]))
                 .await;
-            assert_eq!(prefetched, direct.expect("reads"));
+            assert_eq!(prefetched, direct.expect("failed to read the file"));
         }
     });
 }
@@ -401,23 +448,28 @@ fn newly_written_blocks_are_read_from_the_cache() {
         let disk = disk();
         let cache = BlockCache::new(64 << 20);
         let model = devops(3, 2000);
-        let writer =
-            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
+        let writer = TsmWriter::create(&disk, PATH, Temperature::Hot)
+            .await
+            .expect("failed to create the file")
+            .with_cache(&cache);
         write_with(writer, &model).await;
-        let reader = TsmReader::open(&disk, PATH, cache.clone()).await.expect("opens");
-        reader.schema().await.expect("reads");
+        let reader = TsmReader::open(&disk, PATH, cache.clone()).await.expect("failed to open the file");
+        reader.schema().await.expect("failed to read the file");
         let mut cursor = reader.cursor(b"");
         let mut rows = 0;
         let reads = disk.reads();
         let mut uncached_reads = 0;
-        while let Some(series) = cursor.next().await.expect("reads") {
+        while let Some(series) = cursor.next().await.expect("failed to read the file") {
             for block in &series.blocks {
                 let mut wanted: Vec<FieldId> = block.shape().columns().map(|column| column.field).collect();
                 wanted.sort_unstable();
-                let read = reader.read_block(block, ColumnSelection::Fields(&wanted)).await.expect("reads");
+                let read = reader
+                    .read_block(block, ColumnSelection::Fields(&wanted))
+                    .await
+                    .expect("failed to read the file");
                 let before = disk.reads();
                 let other = open(&disk, PATH).await.read_block(block, ColumnSelection::Fields(&wanted)).await;
-                assert_eq!(read, other.expect("reads"));
+                assert_eq!(read, other.expect("failed to read the file"));
                 uncached_reads += disk.reads() - before;
                 rows += read.times.len();
             }
@@ -427,19 +479,23 @@ fn newly_written_blocks_are_read_from_the_cache() {
         drop(reader);
         assert_eq!(cache.bytes(), 0, "closing the file must evict its entries");
 
-        let writer =
-            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
+        let writer = TsmWriter::create(&disk, PATH, Temperature::Hot)
+            .await
+            .expect("failed to create the file")
+            .with_cache(&cache);
         drop(writer);
-        let mut writer =
-            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").with_cache(&cache);
-        writer.begin_series(b"cpu").expect("in order");
+        let mut writer = TsmWriter::create(&disk, PATH, Temperature::Hot)
+            .await
+            .expect("failed to create the file")
+            .with_cache(&cache);
+        writer.begin_series(b"cpu").expect("failed to begin a series");
         let field = writer.field(b"v", FieldType::Integer);
         let column =
             Column { data: ColumnData::Integer((0..1000).map(|row| row * row).collect()), present: None };
         let times: Vec<i64> = (0..1000).collect();
-        writer.write_rows(&times, &[(field, &column)]).await.expect("written");
+        writer.write_rows(&times, &[(field, &column)]).await.expect("failed to write the file");
         assert!(cache.bytes() > 0);
-        writer.abandon().await.expect("removed");
+        writer.abandon().await.expect("failed to abandon the file");
         assert_eq!(cache.bytes(), 0, "abandoning the file must evict its entries");
     });
 }
@@ -450,11 +506,12 @@ fn corrupt_column_leaves_other_columns_readable() {
         let disk = disk();
         write_to(&disk, PATH, &devops(1, 1000), Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
-        let schema = reader.schema().await.expect("reads");
+        let schema = reader.schema().await.expect("failed to read the file");
         let fields: Vec<FieldId> = schema.fields_of(b"cpu").into_iter().map(|(field, ..)| field).collect();
-        let series = reader.cursor(b"").next().await.expect("reads").expect("one");
+        let series =
+            reader.cursor(b"").next().await.expect("failed to read the file").expect("file has no series");
         let block = &series.blocks[0];
-        let (groups, _) = reader.chunks(block).expect("reads");
+        let (groups, _) = reader.chunks(block).expect("failed to read the file");
         let corrupt = &groups[0].columns[1];
         disk.flip_bits(PATH, block.data_at as usize + corrupt.chunk.at, 4);
         for field in fields {
@@ -473,22 +530,24 @@ fn copied_blocks_have_their_field_ids_remapped() {
         let model = devops(40, 1500);
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
-        let mut writer = TsmWriter::create(&disk, "data/2.tsm", Temperature::Hot).await.expect("created");
-        writer.begin_series(b"aaa").expect("in order");
+        let mut writer = TsmWriter::create(&disk, "data/2.tsm", Temperature::Hot)
+            .await
+            .expect("failed to create the file");
+        writer.begin_series(b"aaa").expect("failed to begin a series");
         let field = writer.field(b"user", FieldType::Float);
         let column = Column { data: ColumnData::Float(vec![1.5]), present: None };
-        writer.write_rows(&[5], &[(field, &column)]).await.expect("written");
+        writer.write_rows(&[5], &[(field, &column)]).await.expect("failed to write the file");
         let mut cursor = reader.cursor(b"");
-        while let Some(series) = cursor.next().await.expect("reads") {
-            writer.begin_series(&series.key).expect("in order");
+        while let Some(series) = cursor.next().await.expect("failed to read the file") {
+            writer.begin_series(&series.key).expect("failed to begin a series");
             for block in &series.blocks {
-                writer.copy_block(&reader, block).await.expect("copied");
+                writer.copy_block(&reader, block).await.expect("failed to copy a block");
             }
         }
-        writer.finish((0, 0), (0, 0)).await.expect("finished");
+        writer.finish((0, 0), (0, 0)).await.expect("failed to finish the file");
         let copy = open(&disk, "data/2.tsm").await;
-        copy.verify().await.expect("valid file");
-        let mut read = read_all(&copy).await.expect("reads");
+        copy.verify().await.expect("file failed verification");
+        let mut read = read_all(&copy).await.expect("failed to read the file");
         assert!(read.remove(b"aaa".as_slice()).is_some());
         assert_eq!(read, model);
     });
@@ -498,20 +557,22 @@ fn copied_blocks_have_their_field_ids_remapped() {
 fn out_of_order_writes_are_rejected() {
     block_on(async {
         let disk = disk();
-        let mut writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created");
+        let mut writer =
+            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("failed to create the file");
         let column = Column { data: ColumnData::Integer(vec![1, 2]), present: None };
-        assert!(writer.write_rows(&[1, 2], &[]).await.is_err(), "no series");
-        writer.begin_series(b"b").expect("in order");
+        assert!(writer.write_rows(&[1, 2], &[]).await.is_err(), "writing rows before begin_series must fail");
+        writer.begin_series(b"b").expect("failed to begin a series");
         let field = writer.field(b"v", FieldType::Integer);
-        writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("written");
+        writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("failed to write the file");
         assert!(writer.write_rows(&[2, 3], &[(field, &column)]).await.is_err());
         assert!(writer.begin_series(b"b").is_err());
         assert!(writer.begin_series(b"a").is_err());
-        writer.abandon().await.expect("removed");
-        assert!(disk.list("data").await.expect("lists").is_empty());
-        let writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created");
+        writer.abandon().await.expect("failed to abandon the file");
+        assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
+        let writer =
+            TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("failed to create the file");
         assert_eq!(writer.finish((0, 0), (0, 0)).await, Ok(None));
-        assert!(disk.list("data").await.expect("lists").is_empty());
+        assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
     });
 }
 
@@ -531,7 +592,7 @@ fn power_loss_never_leaves_a_partial_file() {
         block_on(async {
             let Ok(mut writer) = TsmWriter::create(&disk, PATH, Temperature::Hot).await else { return };
             for (key, fields) in &model {
-                writer.begin_series(key).expect("in order");
+                writer.begin_series(key).expect("failed to begin a series");
                 let (times, columns) = rows_of(fields);
                 let columns: Vec<_> = columns
                     .iter()
@@ -546,9 +607,9 @@ fn power_loss_never_leaves_a_partial_file() {
         let disk = disk.crash();
         block_on(async {
             if let Ok(reader) = TsmReader::open(&disk, PATH, BlockCache::new(0)).await {
-                assert_eq!(read_all(&reader).await.expect("complete file"), model);
+                assert_eq!(read_all(&reader).await.expect("file is incomplete after the crash"), model);
             } else {
-                let names = disk.list("data").await.expect("lists");
+                let names = disk.list("data").await.expect("failed to list the directory");
                 assert!(names.iter().all(|entry| entry.name.ends_with(TEMPORARY_SUFFIX)), "{names:?}");
             }
         });
@@ -596,8 +657,8 @@ proptest! {
             let disk = disk();
             let meta = write_to(&disk, PATH, &model, temperature).await;
             let reader = open(&disk, PATH).await;
-            prop_assert_eq!(&read_all(&reader).await.expect("reads"), &model);
-            reader.verify().await.expect("valid file");
+            prop_assert_eq!(&read_all(&reader).await.expect("failed to read the file"), &model);
+            reader.verify().await.expect("file failed verification");
             let times = model.values().flat_map(|fields| fields.values().flat_map(|values| values.keys()));
             prop_assert_eq!(Some(&meta.min_time), times.clone().min());
             prop_assert_eq!(Some(&meta.max_time), times.max());

@@ -53,8 +53,8 @@ pub struct TsmWriter<D: Disk> {
     /// Maps an encoded (measurement, type, name) to its field ID.
     fields: HashMap<Vec<u8>, FieldId>,
     field_key: Vec<u8>,
-    /// The first field of the previous series, and the field expected next. If `field_guess` is `None`,
-    /// `field_first` is expected.
+    /// The first field of the previous series, and the field expected next. If `predicted_field` is `None`,
+    /// `first_field` is expected.
     field_first: FieldId,
     field_guess: Option<FieldId>,
     tags: TagBuilder,

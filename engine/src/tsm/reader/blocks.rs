@@ -163,7 +163,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(())
     }
 
-    /// Returns the verified bytes of the chosen chunks, sorted by offset within the block.
+    /// Returns the verified bytes of the selected chunks, sorted by offset within the block.
     async fn fetch(
         &self,
         block: &BlockEntry,
