@@ -5,8 +5,9 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::layers::{merge, non_default_keys};
+use super::outline::{self, Section};
 use super::secrets::{REDACTED, Secrets, is_secret};
-use super::{Config, ConfigError, Result, environment, layers, text};
+use super::{Config, ConfigError, Result, aliases, environment, layers, text};
 
 /// Settings used when there is no configuration file: store data under `./data` and listen on loopback.
 const WITHOUT_FILE: &str = r#"
@@ -17,9 +18,6 @@ dir = "data"
 [http]
 bind-address = "127.0.0.1:8086"
 "#;
-
-/// Renamed sections, as (old name, current name).
-pub const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 
 /// Keys and sections in `defaults.toml` that are accepted but ignored.
 const IGNORED_KEYS: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
@@ -37,7 +35,7 @@ const UNSUPPORTED_SECURITY_KEYS: [(&str, &str, &str); 6] = [
 
 pub struct EffectiveConfig {
     keys: Table,
-    /// Legacy keys, merged over their defaults from `former.toml`.
+    /// Legacy keys, merged over their defaults from `ignored.toml`.
     legacy: Table,
 }
 
@@ -58,10 +56,8 @@ impl EffectiveConfig {
     pub fn from_text(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let (known, known_legacy) = (layers::defaults(), layers::legacy_defaults());
         let mut given: Table = text::parse(text)?;
-        for (old, new) in OLD_SECTIONS {
-            rename_section(&mut given, old, new);
-        }
         let mut problems = Vec::new();
+        aliases::resolve(&mut given, &mut problems);
         let (mut keys, mut legacy) = (known.clone(), known_legacy.clone());
         let unknown = merge(&mut keys, given, &known, "", &mut problems);
         let mut unknown = merge(&mut legacy, unknown, &known_legacy, "", &mut problems);
@@ -87,14 +83,14 @@ impl EffectiveConfig {
     /// secrets are rejected when the file is loaded.
     pub fn to_text(&self, secrets: Secrets) -> String {
         let mut text = String::new();
-        for (header, comment, keys) in layers::outline() {
+        for Section { header, comment, keys } in outline::parse(layers::DEFAULTS) {
             let tables = match header {
                 "" => vec![&self.keys],
                 _ => tables(&self.keys, header.trim_matches(['[', ']'])),
             };
             for table in tables {
                 if !header.is_empty() {
-                    text += &format!("\n{}\n", with_comment(header, comment));
+                    text += &format!("\n{}", with_comment(header, &comment));
                 }
                 if keys.is_empty() {
                     text += &toml::to_string(table).expect("parsed TOML can be serialized");
@@ -104,7 +100,6 @@ impl EffectiveConfig {
                         secrets == Secrets::Redact && is_secret(key) && table[*key].as_str() != Some("");
                     let value = if is_hidden { &Value::from(REDACTED) } else { &table[*key] };
                     text += &with_comment(&format!("{key} = {value}"), comment);
-                    text.push('\n');
                 }
             }
         }
@@ -144,8 +139,9 @@ fn secret_problems(keys: &Table) -> impl Iterator<Item = String> {
     })
 }
 
-fn with_comment(line: &str, comment: &str) -> String {
-    if comment.is_empty() { line.to_owned() } else { format!("{line:<38} # {comment}") }
+/// Formats a line of the file below its comment.
+fn with_comment(line: &str, comment: &[&str]) -> String {
+    comment.iter().map(|text| format!("# {text}\n")).chain([format!("{line}\n")]).collect()
 }
 
 /// Returns the table at `path`, or all elements if it is an array of tables.
@@ -156,21 +152,5 @@ fn tables<'a>(table: &'a Table, path: &str) -> Vec<&'a Table> {
         Some(Value::Table(inner)) => tables(inner, rest),
         Some(Value::Array(elements)) => elements.iter().filter_map(Value::as_table).collect(),
         _ => Vec::new(),
-    }
-}
-
-/// Renames a section. If the file has both names, keys under the new name take precedence.
-fn rename_section(given: &mut Table, old: &str, new: &str) {
-    let Some(name) = given.keys().find(|name| name.eq_ignore_ascii_case(old)).cloned() else { return };
-    let Some(section) = given.remove(&name) else { return };
-    match (given.get_mut(new), section) {
-        (Some(Value::Table(present)), Value::Table(section)) => {
-            for (key, value) in section {
-                present.entry(key).or_insert(value);
-            }
-        }
-        (_, section) => {
-            given.insert(new.to_owned(), section);
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::effective::OLD_SECTIONS;
+use super::aliases::{self, OLD_SECTIONS};
 use super::layers::listener_template;
 use super::spellings::normalize;
 use super::value::parse_size;
@@ -62,20 +62,33 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
                 }
                 _ => {
                     for name in &names {
-                        let Some(text) = (self.environment)(name).filter(|text| !text.is_empty()) else {
-                            continue;
-                        };
-                        match parse_value(name, key, &text, default) {
-                            Ok(value) => onto.insert(key.clone(), normalize(value, &full)),
-                            Err(problem) => {
-                                self.problems.push(problem);
-                                continue;
-                            }
-                        };
+                        if let Some(value) = self.read_with_alias(name, path, key, default) {
+                            onto.insert(key.clone(), normalize(value, &full));
+                        }
                     }
                 }
             }
         }
+    }
+
+    /// Reads the variable `name`, or else the variable for the old name of `key`.
+    fn read_with_alias(&mut self, name: &str, path: &str, key: &str, default: &Value) -> Option<Value> {
+        let value = self.read(name, key, default);
+        let Some(old_key) = aliases::old_key(path, key) else { return value };
+        let old_name = format!("{}{}", name.strip_suffix(&as_variable(key))?, as_variable(old_key));
+        let old_value = self.read(&old_name, key, default);
+        if let (Some(old_value), Some(value)) = (&old_value, &value)
+            && old_value != value
+        {
+            self.problems.push(aliases::conflict((&old_name, old_value), (name, value)));
+        }
+        value.or(old_value)
+    }
+
+    /// Reads a variable. Returns `None` if it is unset, empty or invalid, and reports an invalid one.
+    fn read(&mut self, name: &str, key: &str, default: &Value) -> Option<Value> {
+        let text = (self.environment)(name).filter(|text| !text.is_empty())?;
+        parse_value(name, key, &text, default).map_err(|problem| self.problems.push(problem)).ok()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Merges a configuration file over a table of known keys.
 //!
-//! `defaults.toml` and `former.toml` have the same structure: a section is a table, and a listener is an
+//! `defaults.toml` and `ignored.toml` have the same structure: a section is a table, and a listener is an
 //! array with one template element. A listener that the file omits is present but disabled, so that an
 //! environment variable can enable it.
 
@@ -12,33 +12,15 @@ use super::value;
 /// Tables with user-defined keys.
 const FREE_TABLES: [&str; 1] = ["http.headers"];
 
-const DEFAULTS: &str = include_str!("defaults.toml");
+pub const DEFAULTS: &str = include_str!("defaults.toml");
+pub const IGNORED: &str = include_str!("ignored.toml");
 
 pub fn defaults() -> Table {
     DEFAULTS.parse().expect("defaults.toml is valid TOML")
 }
 
-/// A key and its comment.
-type CommentedKey = (&'static str, &'static str);
-
-/// Returns each header in `defaults.toml` with its comment and keys, in file order. The first header is
-/// empty.
-pub fn outline() -> Vec<(&'static str, &'static str, Vec<CommentedKey>)> {
-    let mut outline = vec![("", "", Vec::new())];
-    for line in DEFAULTS.lines() {
-        let (line, comment) = line.split_once('#').unwrap_or((line, ""));
-        let (line, comment) = (line.trim(), comment.trim());
-        if line.starts_with('[') {
-            outline.push((line, comment, Vec::new()));
-        } else if let (Some((key, _)), Some((_, _, keys))) = (line.split_once(" = "), outline.last_mut()) {
-            keys.push((key, comment));
-        }
-    }
-    outline
-}
-
 pub fn legacy_defaults() -> Table {
-    include_str!("former.toml").parse().expect("former.toml is valid TOML")
+    IGNORED.parse().expect("ignored.toml is valid TOML")
 }
 
 /// Returns the template element if `known` is an array of listeners.

@@ -2,17 +2,20 @@
 //!
 //! 1. `config/defaults.toml` lists every key with its default.
 //! 2. The configuration file overrides the defaults. Keys are case-insensitive. Legacy InfluxDB keys, listed
-//!    in `config/former.toml`, are accepted and ignored. Any other key is an error.
+//!    in `config/ignored.toml`, are accepted and ignored. Any other key is an error.
 //! 3. Environment variables override the file (`TIDEMARK_HTTP_BIND_ADDRESS`, or `INFLUXDB_…`).
 //! 4. The result is deserialized into [`Config`] and validated.
 //!
-//! To add a key, add a line to `defaults.toml`, a field to `config/sections.rs` and any validation to
-//! `config/check.rs`. When a legacy key is implemented, remove it from `former.toml`.
+//! To add a key, add it with a comment to `defaults.toml`, add a field to `config/sections.rs` and any
+//! validation to `config/check.rs`. When a legacy key is implemented, remove it from `ignored.toml`. Then
+//! run this crate's tests with `TIDEMARK_REGENERATE=1` to update `docs/reference/configuration.md`.
 
+mod aliases;
 mod check;
 mod effective;
 mod environment;
 mod layers;
+mod outline;
 mod secrets;
 mod sections;
 mod spellings;
@@ -58,5 +61,7 @@ pub fn socket_address(text: &str) -> Result<std::net::SocketAddr> {
     addresses.next().ok_or_else(|| bad("the host name did not resolve to an address"))
 }
 
+#[cfg(test)]
+mod reference;
 #[cfg(test)]
 mod tests;

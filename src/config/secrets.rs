@@ -3,7 +3,7 @@
 /// Printed in place of a secret. It is too short to be accepted as one.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// Parts of the names of current and former keys whose values are secret.
+/// Parts of the names of current and legacy keys whose values are secret.
 const SECRET_WORDS: [&str; 4] = ["secret", "token", "license-key", "password"];
 
 /// Whether a configuration is printed with its secrets.

@@ -58,7 +58,9 @@ section! { Data {
 
 section! {
     /// CPU, memory and storage settings. Zero selects a default suited to the host.
-    Engine { cores: usize, memory: Size, slices: u32, cold_codec: String, scrub_interval: Duration, }
+    Engine {
+        cores: usize, memory: Size, shards_per_node: u32, cold_codec: String, scrub_interval: Duration,
+    }
 }
 
 section! {

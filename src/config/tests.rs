@@ -134,15 +134,40 @@ fn environment_overrides_file() {
 }
 
 #[test]
+fn slices_is_an_alias_of_shards_per_node() {
+    let check = |keys: &str, environment: &[(&str, &str)], want: Result<u32, &str>| {
+        let config = load(&format!("{MINIMAL}[Engine]\n{keys}"), environment);
+        let got = config.map(|config| config.engine.shards_per_node).map_err(|error| error.0);
+        assert_eq!(got, want.map_err(str::to_owned), "{keys} {environment:?}");
+    };
+    let (old, new) = ("TIDEMARK_ENGINE_SLICES", "TIDEMARK_ENGINE_SHARDS_PER_NODE");
+    check("shards-per-node = 2", &[], Ok(2));
+    check("Slices = 2", &[], Ok(2));
+    check("slices = 2\nshards-per-node = 2", &[], Ok(2));
+    check("slices = 2", &[(new, "3")], Ok(3));
+    check("shards-per-node = 2", &[(old, "3")], Ok(3));
+    check("", &[("INFLUXDB_ENGINE_SLICES", "3")], Ok(3));
+    check("", &[("INFLUXDB_ENGINE_SHARDS_PER_NODE", "2"), (old, "3")], Ok(3));
+    check("", &[(old, "3"), (new, "0x3")], Ok(3));
+    check(
+        "slices = 2\nShards-Per-Node = 0",
+        &[],
+        Err("engine.slices = 2 conflicts with engine.shards-per-node = 0: remove engine.slices, which is \
+             the old name"),
+    );
+    let conflict = format!("{old} = 2 conflicts with {new} = 3: remove {old}, which is the old name");
+    check("", &[(old, "2"), (new, "3")], Err(&conflict));
+    let invalid = format!("failed to apply {old} to shards-per-node using type int and value 'x'");
+    check("", &[(old, "x")], Err(&invalid));
+}
+
+#[test]
 fn printed_config_accepts_appended_section() {
     let printed = EffectiveConfig::load(None, |_| None).unwrap().to_text(Secrets::Show);
     let text = format!("{printed}\n[[udp]]\nenabled = true\n");
     let config = load(&text, &[]).unwrap();
     assert!(config.udp[1].enabled && !config.udp[0].enabled);
-    assert!(
-        printed.contains("\nindex-version = \"inmem\"                # without effect: there is one index\n"),
-        "{printed}"
-    );
+    assert!(printed.contains("because there is only one index.\nindex-version = \"inmem\"\n"), "{printed}");
     let sections: Vec<&str> = printed.lines().filter(|line| line.starts_with('[')).collect();
     assert!(sections.starts_with(&["[meta]", "[data]"]) && sections.contains(&"[[graphite]]"), "{printed}");
 }
@@ -214,15 +239,15 @@ fn legacy_keys_are_accepted_and_reported_if_set() {
 
 #[test]
 fn no_key_is_both_current_and_legacy() {
-    fn check(former: &toml::Table, known: &toml::Table, path: &str) {
-        for (key, value) in former {
+    fn check(legacy: &toml::Table, known: &toml::Table, path: &str) {
+        for (key, value) in legacy {
             match (value, known.get(key)) {
                 (_, None) => {}
-                (Value::Table(former), Some(Value::Table(known))) => check(former, known, key),
-                (former, Some(known)) => {
-                    let former = layers::listener_template(former)
+                (Value::Table(legacy), Some(Value::Table(known))) => check(legacy, known, key),
+                (legacy, Some(known)) => {
+                    let legacy = layers::listener_template(legacy)
                         .unwrap_or_else(|| panic!("{path}.{key} is in both"));
-                    check(former, layers::listener_template(known).unwrap(), key);
+                    check(legacy, layers::listener_template(known).unwrap(), key);
                 }
             }
         }

@@ -85,7 +85,7 @@ impl Http {
         match &mut command {
             Command::CreateShardGroup { shards_per_node: slices, .. }
             | Command::CreateShardGroupWithRange { shards_per_node: slices, .. } => {
-                *slices = self.config.engine.slices;
+                *slices = self.config.engine.shards_per_node;
             }
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }

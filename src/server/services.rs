@@ -51,7 +51,7 @@ pub(super) struct Services {
 impl Services {
     /// `body_bytes_max` and `query_bytes_max` limit this core's memory for request bodies and queries.
     pub fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
-        let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.slices)));
+        let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
         cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let bodies = Pool::new(body_bytes_max);
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max);
@@ -163,7 +163,7 @@ impl Services {
             let owners = self.writer.backend().clone();
             runtime.spawn(
                 Priority::Control,
-                precreate::run(cores.clone(), owners, interval, advance, config.engine.slices),
+                precreate::run(cores.clone(), owners, interval, advance, config.engine.shards_per_node),
             );
         }
         if config.monitor.store_enabled {

@@ -148,7 +148,7 @@ fn run_cases(name: &str) {
     if let Ok(address) = std::env::var("TIDEMARK_CASES_RECORD") {
         return record(&file, cases, &Client { address });
     }
-    let node = Node::start("[engine]\nslices = 1\n");
+    let node = Node::start("[engine]\nshards-per-node = 1\n");
     cases.iter().for_each(|case| case.check(&node.client()));
 }
 
