@@ -8,7 +8,8 @@ use tidemark_net::stats::Stats as NetStats;
 
 macro_rules! counters {
     ($($name:ident: $help:literal,)*) => {
-        /// One core's counters. Names ending in `_now` are gauges; all others only increase.
+        /// One core's counters. Names ending in `_now` are gauges; all others only increase. Names ending in
+        /// `_ns` hold nanoseconds and are exported in seconds.
         #[derive(Default)]
         pub struct Counters { $(#[doc = $help] pub $name: Cell<u64>,)* }
 
@@ -53,7 +54,7 @@ counters! {
     auth_failures: "requests that failed authentication or authorization",
     points_written_ok: "points accepted by /write",
     points_written_dropped: "points rejected in partial writes to /write",
-    points_written_fail: "points in /write requests that failed entirely",
+    points_written_fail: "write requests (not points) that failed entirely, excluding timeouts",
     writes_throttled: "writes rejected because too many were queued",
     bodies_refused: "requests rejected because the request buffer pool was full",
     write_timeouts: "writes that timed out waiting for a shard owner",
@@ -63,15 +64,15 @@ counters! {
     query_duration_ns: "time spent on queries",
     query_memory_bytes: "sum of the peak memory use of all queries",
     mailbox_requests: "requests sent to other cores",
-    scans_elsewhere: "scans sent to other cores",
+    cross_core_scans: "scans sent to other cores",
     mailbox_full: "requests rejected because another core's mailbox was full",
     continuous_queries_ok: "successful continuous query runs",
     continuous_queries_failed: "failed continuous query runs",
     continuous_query_points: "points written by continuous queries",
     prometheus_writes: "Prometheus remote write requests",
-    prometheus_samples_left_out: "Prometheus samples skipped because a float field cannot store them",
+    prometheus_samples_dropped: "Prometheus samples skipped because a float field cannot store them",
     prometheus_reads: "Prometheus remote read requests",
-    hints_kept: "hints stored for replicas that did not accept a write",
+    hints_queued: "hints stored for replicas that did not accept a write",
     hint_points_sent: "points delivered by hinted handoff",
     hints_dropped: "hints dropped because of a queue, age or size limit",
     hint_bytes_now: "bytes of queued hints",

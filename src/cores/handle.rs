@@ -311,7 +311,7 @@ impl Cores {
             if core == inner.this {
                 local_scan = Some(handler.send_scan(request, batches, cancel));
             } else {
-                counters::add(&inner.counters.scans_elsewhere, 1);
+                counters::add(&inner.counters.cross_core_scans, 1);
                 let message = Message::Scan { request, is_long, batches, cancel };
                 inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
             }

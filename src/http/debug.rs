@@ -75,19 +75,7 @@ impl Http {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let cores = self.all_stats().await;
-        let mut text = String::with_capacity(32 << 10);
-        for metric in stats::metrics(&cores) {
-            let kind = if metric.is_gauge { "gauge" } else { "counter" };
-            let _ = writeln!(text, "# HELP {} {}\n# TYPE {} {kind}", metric.name, metric.help, metric.name);
-            for (core, value) in metric.values.iter().enumerate() {
-                let _ = writeln!(text, "{}{{core=\"{core}\"}} {value}", metric.name);
-            }
-        }
-        for (name, help, value) in stats::process_metrics() {
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-        }
-        Ok(reply::with_body(200, PROMETHEUS, text))
+        Ok(reply::with_body(200, PROMETHEUS, stats::prometheus_text(&self.all_stats().await)))
     }
 
     /// Counts requests per user and address over the next `seconds` seconds.

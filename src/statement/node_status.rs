@@ -76,8 +76,8 @@ async fn health(cores: &Cores, since_ms: i64) -> Value {
     let samples = cores.history(since_ms).await.unwrap_or_default().samples;
     let now: Map<String, Value> = metrics
         .iter()
-        .map(|metric| (metric.name.clone(), json!(metric.values.iter().sum::<u64>())))
-        .chain(stats::process_metrics().into_iter().map(|(name, _, value)| (name.to_owned(), json!(value))))
+        .chain(&stats::process_metrics())
+        .map(|metric| (metric.name.clone(), metric.total()))
         .collect();
     let free_bytes = samples.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
     let current_sample = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));

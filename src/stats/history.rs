@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 
-use super::Metric;
+use super::{Metric, process};
 use crate::cores::Cores;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -16,7 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// One hour of samples, about 60 KB.
 const SAMPLES_MAX: usize = 360;
 
-/// The sampled metrics, named as in `/metrics` and summed over all cores.
+/// The sampled metrics, named as in `/metrics` and summed over all cores. Durations use their names in
+/// nanoseconds, because samples are integers.
 const METRICS: [&str; 15] = [
     "tidemark_store_points_total",
     "tidemark_write_requests_total",
@@ -49,7 +50,7 @@ pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
         let metric = metrics.iter().find(|metric| metric.name == name);
         metric.map_or(0, |metric| metric.values.iter().sum())
     };
-    let process_values = [(super::cpu_seconds() * 1e3) as u64, super::resident_bytes(), disk_free_bytes];
+    let process_values = [process::cpu_ns() / 1_000_000, process::resident_bytes(), disk_free_bytes];
     METRICS.into_iter().map(sum).chain(process_values).collect()
 }
 

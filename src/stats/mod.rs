@@ -2,14 +2,18 @@
 //! `/debug/vars` and `_internal`.
 
 pub mod history;
+mod metrics;
+mod process;
+#[cfg(test)]
+mod reference;
 pub mod shards;
 
 use hashbrown::HashMap;
 use serde_json::{Value, json};
 use tidemark_config::Config;
-use tidemark_engine::stats::Stats as StoreStats;
 use tidemark_engine::task::join::join_all;
 
+pub use self::metrics::{Metric, metrics, process_metrics, prometheus_text};
 use crate::cores::{CoreStats, Cores, TaggedStats};
 
 /// A statistic in InfluxDB's format.
@@ -20,14 +24,6 @@ pub struct Statistic {
     pub name: &'static str,
     pub tags: Vec<(&'static str, String)>,
     pub values: Vec<(&'static str, i64)>,
-}
-
-/// One metric with a value per core.
-pub struct Metric {
-    pub name: String,
-    pub help: &'static str,
-    pub is_gauge: bool,
-    pub values: Vec<u64>,
 }
 
 /// Returns a snapshot of every core's counters. A core that has stopped reports zeros.
@@ -92,7 +88,7 @@ pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
                 ("pointsWrittenDropped", sum(|core| core.counters.points_written_dropped)),
                 ("pointsWrittenFail", sum(|core| core.counters.points_written_fail)),
                 ("promWriteReq", sum(|core| core.counters.prometheus_writes)),
-                ("promSamplesLeftOut", sum(|core| core.counters.prometheus_samples_left_out)),
+                ("promSamplesLeftOut", sum(|core| core.counters.prometheus_samples_dropped)),
                 ("promReadReq", sum(|core| core.counters.prometheus_reads)),
                 ("recoveredPanics", 0),
             ],
@@ -158,175 +154,10 @@ pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
     ]
 }
 
-/// The storage engine's metrics, as name, help text and accessor.
-const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
-    // writes
-    ("store_batches", "batches written", |store| store.batches_written),
-    ("store_points", "points written", |store| store.points_written),
-    ("store_values", "field values written", |store| store.values_written),
-    ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
-    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_refused),
-    ("store_points_full", "points in writes that failed because a cache was full", |store| store.points_full),
-    ("commit_queue_now", "writes and deletes waiting for the WAL", |store| store.commit_queue_now),
-    ("commit_queue_bytes_now", "bytes of writes and deletes waiting for the WAL", |store| {
-        store.commit_queue_bytes_now
-    }),
-    // WAL
-    ("wal_writes", "group commits", |store| store.wal_writes),
-    ("wal_bytes", "bytes written to the WAL", |store| store.wal_bytes),
-    ("wal_live_bytes_now", "bytes of live WAL segments", |store| store.wal_bytes_now),
-    ("wal_live_limit_bytes_now", "size limit of live WAL segments in bytes", |store| store.wal_bytes_max_now),
-    ("wal_segments_now", "live WAL segments", |store| store.wal_segments_now),
-    ("wal_spares_now", "spare WAL segments ready for use", |store| store.wal_spares_now),
-    ("wal_records_replayed", "WAL records replayed at startup", |store| store.wal_records_replayed),
-    ("wal_entries_replayed", "WAL entries replayed at startup", |store| store.wal_entries_replayed),
-    ("wal_damages", "corruptions found in the WAL at startup", |store| store.wal_corruptions),
-    (
-        "backlog_bytes_now",
-        "bytes recovered from the WAL at startup and not yet applied to the caches",
-        |store| store.backlog_bytes_now,
-    ),
-    // caches and pools
-    ("cache_bytes_now", "bytes used by write caches", |store| store.cache_bytes_now),
-    ("cache_rows_now", "rows in write caches", |store| store.cache_rows_now),
-    ("series_active_now", "series with rows in write caches", |store| store.series_active_now),
-    ("index_bytes_now", "bytes used by active indexes", |store| store.index_bytes_now),
-    ("write_pool_bytes_now", "bytes of the write pool in use", |store| store.write_pool_used_now),
-    ("write_pool_limit_bytes_now", "size limit of the write pool in bytes", |store| store.write_pool_max_now),
-    ("write_pool_refused", "reservations rejected by the write pool", |store| store.write_pool_refused),
-    ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
-    ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
-    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_refused),
-    ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
-    ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),
-    ("query_pool_refused", "reservations rejected by the query pool", |store| store.query_pool_refused),
-    ("block_cache_bytes_now", "bytes used by the block cache", |store| store.block_cache_bytes_now),
-    ("block_cache_limit_bytes_now", "size limit of the block cache in bytes", |store| {
-        store.block_cache_max_now
-    }),
-    ("block_cache_hits", "blocks and pages served from the block cache", |store| store.block_cache_hits),
-    ("block_cache_misses", "blocks and pages read from disk", |store| store.block_cache_misses),
-    // snapshots and compaction
-    ("snapshots", "cache snapshots written to TSM files", |store| store.snapshots),
-    ("snapshot_rows", "rows written by cache snapshots", |store| store.snapshot_rows),
-    ("snapshot_bytes", "bytes written by cache snapshots", |store| store.snapshot_bytes),
-    ("compactions", "compactions completed", |store| store.compactions),
-    ("compactions_full", "compactions that reduced a shard to one file", |store| store.compactions_full),
-    ("compactions_now", "compactions in progress", |store| store.compactions_now),
-    ("compactions_narrowed", "compactions restarted with fewer files because memory was low", |store| {
-        store.compactions_narrowed
-    }),
-    ("compaction_read_bytes", "bytes read by compactions", |store| store.compaction_bytes_read),
-    ("compaction_written_bytes", "bytes written by compactions", |store| store.compaction_bytes_written),
-    ("compaction_blocks_copied", "blocks copied unchanged by compactions", |store| {
-        store.compaction_blocks_copied
-    }),
-    ("compaction_blocks_merged", "blocks re-encoded by compactions", |store| store.compaction_blocks_merged),
-    ("compaction_errors", "compactions that failed", |store| store.compaction_errors),
-    ("compaction_pool_bytes_now", "bytes of the compaction pool in use", |store| {
-        store.compaction_pool_used_now
-    }),
-    ("compaction_pool_limit_bytes_now", "size limit of the compaction pool in bytes", |store| {
-        store.compaction_pool_max_now
-    }),
-    ("compaction_pool_peak_bytes_now", "peak bytes of the compaction pool in use", |store| {
-        store.compaction_pool_peak_now
-    }),
-    // scrub
-    ("scrubs", "completed scrub passes over all files", |store| store.scrubs),
-    ("scrub_files", "files verified by scrubs", |store| store.scrub_files),
-    ("scrub_bytes", "bytes verified by scrubs", |store| store.scrub_bytes),
-    ("scrub_damaged", "corruptions found by scrubs", |store| store.scrub_corruptions),
-    // files
-    ("shards_now", "shards owned", |store| store.shards_now),
-    ("tsm_files_now", "TSM files", |store| store.tsm_files_now),
-    ("tsm_bytes_now", "bytes of TSM files", |store| store.tsm_bytes_now),
-    ("tombstones_now", "tombstones", |store| store.tombstones_now),
-    ("deletes", "deletes applied", |store| store.deletes),
-    ("shards_dropped", "shards dropped", |store| store.shards_dropped),
-];
-
-/// Returns all metrics, each with one value per core.
-pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
-    let mut metrics = Vec::new();
-    let mut push = |name: &str, help: &'static str, value: &dyn Fn(&CoreStats) -> u64| {
-        let is_gauge = name.ends_with("_now");
-        let name = name.strip_suffix("_now").unwrap_or(name);
-        let suffix = if is_gauge { "" } else { "_total" };
-        metrics.push(Metric {
-            name: format!("tidemark_{name}{suffix}"),
-            help,
-            is_gauge,
-            values: cores.iter().map(value).collect(),
-        });
-    };
-    let counters = cores.first().map(|core| core.counters.list()).unwrap_or_default();
-    for (position, (name, help, _)) in counters.into_iter().enumerate() {
-        push(name, help, &|core| core.counters.list()[position].2);
-    }
-    for (name, help, value) in STORE_METRICS {
-        push(name, help, &|core| value(&core.store));
-    }
-    let net: [(&str, &'static str, fn(&CoreStats) -> u64); 7] = [
-        ("connections", "connections accepted", |core| core.net.connections_accepted),
-        ("connections_open_now", "connections open", |core| core.net.connections_open),
-        ("connections_timed_out", "connections closed after a timeout", |core| {
-            core.net.connections_timed_out
-        }),
-        ("read_bytes", "bytes read from connections", |core| core.net.bytes_read),
-        ("written_bytes", "bytes written to connections", |core| core.net.bytes_written),
-        ("body_pool_bytes_now", "bytes of request body buffers in use", |core| core.body_pool_used),
-        ("body_pool_limit_bytes_now", "size limit of request body buffers in bytes", |core| {
-            core.body_pool_limit
-        }),
-    ];
-    for (name, help, value) in net {
-        push(name, help, &value);
-    }
-    push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {
-        core.meta_voters
-    });
-    metrics
-}
-
-/// Returns the process metrics, as name, help text and value.
-pub fn process_metrics() -> Vec<(&'static str, &'static str, f64)> {
-    vec![
-        ("process_resident_memory_bytes", "resident memory in bytes", resident_bytes() as f64),
-        ("process_cpu_seconds", "user and system CPU time in seconds", cpu_seconds()),
-        ("process_open_fds", "open file descriptors", open_files() as f64),
-    ]
-}
-
-fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let resident = pages.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
-    resident.unwrap_or_default() * 4096
-}
-
-/// Counts open file descriptors. Since Linux 6.2 the directory's size is the count; older kernels require
-/// listing it.
-fn open_files() -> u64 {
-    const FD_DIR: &str = "/proc/self/fd";
-    match std::fs::metadata(FD_DIR).map_or(0, |metadata| metadata.len()) {
-        0 => std::fs::read_dir(FD_DIR).map_or(0, Iterator::count) as u64,
-        count => count,
-    }
-}
-
-fn cpu_seconds() -> f64 {
-    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Skip the process name, which may contain spaces and parentheses.
-    let rest = text.rsplit(')').next().unwrap_or_default();
-    let ticks: f64 =
-        rest.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
-    ticks / 100.0
-}
-
 /// Returns the fields of Go's `MemStats` that monitoring agents read.
 pub fn go_mem_stats() -> Value {
     // Agents expect integers.
-    let resident = resident_bytes();
+    let resident = process::resident_bytes();
     json!({ "Alloc": resident, "HeapAlloc": resident, "HeapInuse": resident, "Sys": resident, "NumGC": 0 })
 }
 
@@ -355,14 +186,6 @@ mod tests {
             (core.body_pool_used, core.net.connections_open) = (base + 80, base + 90);
         }
         cores
-    }
-
-    #[test]
-    fn open_files_are_counted() {
-        let held: Vec<_> =
-            (0..100).map(|_| std::fs::File::open("/dev/null").expect("/dev/null should open")).collect();
-        // Concurrent tests also have files open.
-        assert!((100..10_000).contains(&open_files()), "{} for {}", open_files(), held.len());
     }
 
     #[test]

@@ -85,7 +85,12 @@ fn append_database_statistics(
     out.append(&mut shards);
 }
 
-fn shard_statistics(database: &str, policy: &str, stats: &ShardStats, config: &Config) -> [Statistic; 3] {
+pub(super) fn shard_statistics(
+    database: &str,
+    policy: &str,
+    stats: &ShardStats,
+    config: &Config,
+) -> [Statistic; 3] {
     let path = config.data.dir.join(&stats.dir).display().to_string();
     let wal_path = match config.data.wal_dir.as_os_str().is_empty() {
         true => config.data.dir.join("wal"),

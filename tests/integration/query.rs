@@ -307,7 +307,7 @@ fn series_query_scans_one_core_and_sees_new_series() {
     client.query("", "CREATE DATABASE db");
     let cross_core_scans = || -> u64 {
         let metrics = client.request("GET", "/metrics", &[], b"").body;
-        let lines = metrics.lines().filter(|line| line.starts_with("tidemark_scans_elsewhere"));
+        let lines = metrics.lines().filter(|line| line.starts_with("tidemark_cross_core_scans"));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
     };
     let write = |host: usize| {

@@ -392,7 +392,7 @@ impl Node {
     pub fn hints_queued(&self) -> u64 {
         let mut counters = Default::default();
         self.cores.iter().for_each(|core| core.writer.backend().add_hint_counters(&mut counters));
-        counters.hints_kept
+        counters.hints_queued
     }
 
     /// Returns the error of each core that currently rejects writes.

@@ -106,7 +106,7 @@ impl Http {
             }
             budget.consume(SERIES_NS).await;
         }
-        counters::add(&self.cores.counters().prometheus_samples_left_out, dropped);
+        counters::add(&self.cores.counters().prometheus_samples_dropped, dropped);
         totals.add(self.write_batch(head, request, points).await);
         totals.into_result()
     }

@@ -201,7 +201,7 @@ impl<L: LocalReplica> Replicas<L> {
         for statistic in self.statistics().into_iter().filter(|statistic| statistic.name == PROCESSOR) {
             for (name, value) in statistic.values {
                 match name {
-                    "writeShardReq" => counters.hints_kept += value,
+                    "writeShardReq" => counters.hints_queued += value,
                     "writeNodeReqPoints" => counters.hint_points_sent += value,
                     "writeDropped" => counters.hints_dropped += value,
                     "queueBytes" => counters.hint_bytes_now += value,

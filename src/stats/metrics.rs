@@ -1,0 +1,279 @@
+//! The Prometheus metrics: their names, help texts and values, and the text format of `/metrics`.
+//!
+//! A renamed metric is exported under its old name as well, because dashboards and alerts depend on it.
+
+use std::fmt::Write as _;
+
+use serde_json::Value;
+use tidemark_engine::stats::Stats as StoreStats;
+
+use super::process;
+use crate::cores::CoreStats;
+
+/// One metric and its current values.
+pub struct Metric {
+    pub name: String,
+    pub(super) help: String,
+    pub(super) is_gauge: bool,
+    /// Whether `values` has an element for each core, as opposed to one for the process.
+    pub(super) is_per_core: bool,
+    pub(super) is_deprecated: bool,
+    /// Integers, in nanoseconds if the metric is exported in seconds.
+    pub(super) values: Vec<u64>,
+}
+
+impl Metric {
+    fn new(name: String, help: &str, values: Vec<u64>) -> Self {
+        let is_gauge = !name.ends_with("_total");
+        Self { name, help: help.to_owned(), is_gauge, is_per_core: true, is_deprecated: false, values }
+    }
+
+    /// Returns the Prometheus metric type.
+    pub(super) fn kind(&self) -> &'static str {
+        if self.is_gauge { "gauge" } else { "counter" }
+    }
+
+    /// Returns the sum over all cores, in the unit of the metric's name.
+    pub fn total(&self) -> Value {
+        self.in_unit(self.values.iter().sum())
+    }
+
+    fn in_unit(&self, value: u64) -> Value {
+        match self.name.trim_end_matches("_total").ends_with("_seconds") {
+            true => Value::from(value as f64 / 1e9),
+            false => Value::from(value),
+        }
+    }
+
+    /// Returns this metric under its old name, if it had one.
+    fn deprecated_alias(&self) -> Option<Self> {
+        let (old, _) = OLD_NAMES.iter().find(|(_, new)| *new == self.name)?;
+        let help = format!("deprecated: use {}", self.name);
+        let alias = Self::new((*old).to_owned(), &help, self.values.clone());
+        Some(Self { is_per_core: self.is_per_core, is_deprecated: true, ..alias })
+    }
+}
+
+/// Renamed metrics, as (old name, current name).
+const OLD_NAMES: [(&str, &str); 12] = [
+    ("process_cpu_seconds", "process_cpu_seconds_total"),
+    ("tidemark_compactions_narrowed_total", "tidemark_compactions_restarted_total"),
+    ("tidemark_hints_kept_total", "tidemark_hints_queued_total"),
+    ("tidemark_prometheus_samples_left_out_total", "tidemark_prometheus_samples_dropped_total"),
+    ("tidemark_query_duration_ns_total", "tidemark_query_duration_seconds_total"),
+    ("tidemark_query_requests_ns_total", "tidemark_query_requests_seconds_total"),
+    ("tidemark_requests_ns_total", "tidemark_requests_seconds_total"),
+    ("tidemark_scans_elsewhere_total", "tidemark_cross_core_scans_total"),
+    ("tidemark_scrub_damaged_total", "tidemark_scrub_corruptions_total"),
+    ("tidemark_store_points_full_total", "tidemark_store_points_cache_full_total"),
+    ("tidemark_wal_damages_total", "tidemark_wal_corruptions_total"),
+    ("tidemark_write_requests_ns_total", "tidemark_write_requests_seconds_total"),
+];
+
+/// The storage engine's metrics, as name, help text and accessor.
+const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
+    // writes
+    ("store_batches", "batches written", |store| store.batches_written),
+    ("store_points", "points written", |store| store.points_written),
+    ("store_values", "field values written", |store| store.values_written),
+    ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
+    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_refused),
+    ("store_points_cache_full", "points in writes that failed because a cache was full", |store| {
+        store.points_full
+    }),
+    ("commit_queue_now", "writes and deletes waiting for the WAL", |store| store.commit_queue_now),
+    ("commit_queue_bytes_now", "bytes of writes and deletes waiting for the WAL", |store| {
+        store.commit_queue_bytes_now
+    }),
+    // WAL
+    ("wal_writes", "group commits", |store| store.wal_writes),
+    ("wal_bytes", "bytes written to the WAL", |store| store.wal_bytes),
+    ("wal_live_bytes_now", "bytes of live WAL segments", |store| store.wal_bytes_now),
+    ("wal_live_limit_bytes_now", "size limit of live WAL segments in bytes", |store| store.wal_bytes_max_now),
+    ("wal_segments_now", "live WAL segments", |store| store.wal_segments_now),
+    ("wal_spares_now", "spare WAL segments ready for use", |store| store.wal_spares_now),
+    ("wal_records_replayed", "WAL records replayed at startup", |store| store.wal_records_replayed),
+    ("wal_entries_replayed", "WAL entries replayed at startup", |store| store.wal_entries_replayed),
+    ("wal_corruptions", "corruptions found in the WAL at startup", |store| store.wal_corruptions),
+    (
+        "backlog_bytes_now",
+        "bytes recovered from the WAL at startup and not yet applied to the caches",
+        |store| store.backlog_bytes_now,
+    ),
+    // caches and pools
+    ("cache_bytes_now", "bytes used by write caches", |store| store.cache_bytes_now),
+    ("cache_rows_now", "rows in write caches", |store| store.cache_rows_now),
+    ("series_active_now", "series with rows in write caches", |store| store.series_active_now),
+    ("index_bytes_now", "bytes used by active indexes", |store| store.index_bytes_now),
+    ("write_pool_bytes_now", "bytes of the write pool in use", |store| store.write_pool_used_now),
+    ("write_pool_limit_bytes_now", "size limit of the write pool in bytes", |store| store.write_pool_max_now),
+    ("write_pool_refused", "reservations rejected by the write pool", |store| store.write_pool_refused),
+    ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
+    ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
+    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_refused),
+    ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
+    ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),
+    ("query_pool_refused", "reservations rejected by the query pool", |store| store.query_pool_refused),
+    ("block_cache_bytes_now", "bytes used by the block cache", |store| store.block_cache_bytes_now),
+    ("block_cache_limit_bytes_now", "size limit of the block cache in bytes", |store| {
+        store.block_cache_max_now
+    }),
+    ("block_cache_hits", "blocks and pages served from the block cache", |store| store.block_cache_hits),
+    ("block_cache_misses", "blocks and pages read from disk", |store| store.block_cache_misses),
+    // snapshots and compaction
+    ("snapshots", "cache snapshots written to TSM files", |store| store.snapshots),
+    ("snapshot_rows", "rows written by cache snapshots", |store| store.snapshot_rows),
+    ("snapshot_bytes", "bytes written by cache snapshots", |store| store.snapshot_bytes),
+    ("compactions", "compactions completed", |store| store.compactions),
+    ("compactions_full", "compactions that reduced a shard to one file", |store| store.compactions_full),
+    ("compactions_now", "compactions in progress", |store| store.compactions_now),
+    ("compactions_restarted", "compactions restarted with fewer files because memory was low", |store| {
+        store.compactions_narrowed
+    }),
+    ("compaction_read_bytes", "bytes read by compactions", |store| store.compaction_bytes_read),
+    ("compaction_written_bytes", "bytes written by compactions", |store| store.compaction_bytes_written),
+    ("compaction_blocks_copied", "blocks copied unchanged by compactions", |store| {
+        store.compaction_blocks_copied
+    }),
+    ("compaction_blocks_merged", "blocks re-encoded by compactions", |store| store.compaction_blocks_merged),
+    ("compaction_errors", "compactions that failed", |store| store.compaction_errors),
+    ("compaction_pool_bytes_now", "bytes of the compaction pool in use", |store| {
+        store.compaction_pool_used_now
+    }),
+    ("compaction_pool_limit_bytes_now", "size limit of the compaction pool in bytes", |store| {
+        store.compaction_pool_max_now
+    }),
+    ("compaction_pool_peak_bytes_now", "peak bytes of the compaction pool in use", |store| {
+        store.compaction_pool_peak_now
+    }),
+    // scrub
+    ("scrubs", "completed scrub passes over all files", |store| store.scrubs),
+    ("scrub_files", "files verified by scrubs", |store| store.scrub_files),
+    ("scrub_bytes", "bytes verified by scrubs", |store| store.scrub_bytes),
+    ("scrub_corruptions", "corruptions found by scrubs", |store| store.scrub_corruptions),
+    // files
+    ("shards_now", "shards owned", |store| store.shards_now),
+    ("tsm_files_now", "TSM files", |store| store.tsm_files_now),
+    ("tsm_bytes_now", "bytes of TSM files", |store| store.tsm_bytes_now),
+    ("tombstones_now", "tombstones", |store| store.tombstones_now),
+    ("deletes", "deletes applied", |store| store.deletes),
+    ("shards_dropped", "shards dropped", |store| store.shards_dropped),
+];
+
+/// The network layer's metrics, as name, help text and accessor.
+const NETWORK_METRICS: [(&str, &str, fn(&CoreStats) -> u64); 7] = [
+    ("connections", "connections accepted", |core| core.net.connections_accepted),
+    ("connections_open_now", "connections open", |core| core.net.connections_open),
+    ("connections_timed_out", "connections closed after a timeout", |core| core.net.connections_timed_out),
+    ("read_bytes", "bytes read from connections", |core| core.net.bytes_read),
+    ("written_bytes", "bytes written to connections", |core| core.net.bytes_written),
+    ("body_pool_bytes_now", "bytes of request body buffers in use", |core| core.body_pool_used),
+    ("body_pool_limit_bytes_now", "size limit of request body buffers in bytes", |core| core.body_pool_limit),
+];
+
+/// Returns the exported name of a counter. The suffix `_now` marks a gauge, and `_ns` a duration.
+fn exported_name(counter: &str) -> String {
+    match (counter.strip_suffix("_now"), counter.strip_suffix("_ns")) {
+        (Some(gauge), _) => format!("tidemark_{gauge}"),
+        (_, Some(duration)) => format!("tidemark_{duration}_seconds_total"),
+        _ => format!("tidemark_{counter}_total"),
+    }
+}
+
+fn with_aliases(mut metrics: Vec<Metric>) -> Vec<Metric> {
+    let aliases: Vec<_> = metrics.iter().filter_map(Metric::deprecated_alias).collect();
+    metrics.extend(aliases);
+    metrics
+}
+
+/// Returns the metrics that have a value for each core.
+pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
+    let mut metrics = Vec::new();
+    let mut push = |name: &str, help: &str, value: &dyn Fn(&CoreStats) -> u64| {
+        metrics.push(Metric::new(exported_name(name), help, cores.iter().map(value).collect()));
+    };
+    let counters = cores.first().map(|core| core.counters.list()).unwrap_or_default();
+    for (position, (name, help, _)) in counters.into_iter().enumerate() {
+        push(name, help, &|core| core.counters.list()[position].2);
+    }
+    for (name, help, value) in STORE_METRICS {
+        push(name, help, &|core| value(&core.store));
+    }
+    for (name, help, value) in NETWORK_METRICS {
+        push(name, help, &value);
+    }
+    push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {
+        core.meta_voters
+    });
+    with_aliases(metrics)
+}
+
+/// Returns the metrics that have one value for the whole process.
+pub fn process_metrics() -> Vec<Metric> {
+    let metric = |name: &str, help, value| Metric {
+        is_per_core: false,
+        ..Metric::new(name.to_owned(), help, vec![value])
+    };
+    with_aliases(vec![
+        metric("process_resident_memory_bytes", "resident memory in bytes", process::resident_bytes()),
+        metric("process_cpu_seconds_total", "user and system CPU time in seconds", process::cpu_ns()),
+        metric("process_open_fds", "open file descriptors", process::open_files()),
+    ])
+}
+
+/// Formats all metrics in the Prometheus text format.
+pub fn prometheus_text(cores: &[CoreStats]) -> String {
+    let mut text = String::with_capacity(32 << 10);
+    for metric in metrics(cores).into_iter().chain(process_metrics()) {
+        let name = &metric.name;
+        let _ = writeln!(text, "# HELP {name} {}\n# TYPE {name} {}", metric.help, metric.kind());
+        for (core, value) in metric.values.iter().map(|value| metric.in_unit(*value)).enumerate() {
+            let _ = match metric.is_per_core {
+                true => writeln!(text, "{name}{{core=\"{core}\"}} {value}"),
+                false => writeln!(text, "{name} {value}"),
+            };
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renamed_metrics_are_exported_under_both_names() {
+        let mut core = CoreStats::default();
+        let (counters, store) = (&mut core.counters, &mut core.store);
+        (counters.requests_ns, counters.query_requests_ns) = (1_500_000_000, 2_500_000_000);
+        (counters.write_requests_ns, counters.query_duration_ns) = (250_000_000, 500_000_000);
+        (counters.hints_queued, counters.cross_core_scans, counters.prometheus_samples_dropped) = (1, 2, 3);
+        (store.wal_corruptions, store.scrub_corruptions) = (4, 5);
+        (store.compactions_narrowed, store.points_full) = (6, 7);
+        let text = prometheus_text(&[core]);
+        let check = |lines: String| assert!(text.contains(&lines), "missing:\n{lines}");
+        for (old, old_value, new, new_value) in [
+            ("requests_ns", "1500000000", "requests_seconds", "1.5"),
+            ("query_requests_ns", "2500000000", "query_requests_seconds", "2.5"),
+            ("write_requests_ns", "250000000", "write_requests_seconds", "0.25"),
+            ("query_duration_ns", "500000000", "query_duration_seconds", "0.5"),
+            ("hints_kept", "1", "hints_queued", "1"),
+            ("scans_elsewhere", "2", "cross_core_scans", "2"),
+            ("prometheus_samples_left_out", "3", "prometheus_samples_dropped", "3"),
+            ("wal_damages", "4", "wal_corruptions", "4"),
+            ("scrub_damaged", "5", "scrub_corruptions", "5"),
+            ("compactions_narrowed", "6", "compactions_restarted", "6"),
+            ("store_points_full", "7", "store_points_cache_full", "7"),
+        ] {
+            let (old, new) = (format!("tidemark_{old}_total"), format!("tidemark_{new}_total"));
+            check(format!("# HELP {old} deprecated: use {new}\n"));
+            for (name, value) in [(old, old_value), (new, new_value)] {
+                check(format!("# TYPE {name} counter\n{name}{{core=\"0\"}} {value}\n"));
+            }
+        }
+        let (old, new) = ("process_cpu_seconds", "process_cpu_seconds_total");
+        let seconds = text.lines().find_map(|line| line.strip_prefix(new)).expect("the CPU time");
+        check(format!("# TYPE {new} counter\n{new}{seconds}\n"));
+        check(format!("# HELP {old} deprecated: use {new}\n# TYPE {old} gauge\n{old}{seconds}\n"));
+    }
+}
