@@ -14,7 +14,7 @@ pub struct ShardWrites {
     /// Rows rejected because of a field type conflict.
     pub points_dropped: u64,
     /// Rows rejected because the cache was full.
-    pub points_full: u64,
+    pub points_cache_full: u64,
 }
 
 /// The current size and write counters of a shard.
@@ -52,7 +52,7 @@ pub struct Stats {
     /// Writes rejected because the write pool was full.
     pub writes_refused: u64,
     /// Rows rejected because a cache was full. Their writes returned an error.
-    pub points_full: u64,
+    pub points_cache_full: u64,
     /// Group commits, each of which is one WAL write.
     pub wal_writes: u64,
     pub wal_bytes: u64,
@@ -110,7 +110,7 @@ pub struct Stats {
     pub compaction_blocks_merged: u64,
     pub compaction_errors: u64,
     /// Compactions restarted with fewer input files because they ran out of memory.
-    pub compactions_narrowed: u64,
+    pub compactions_restarted: u64,
     /// Compactions in progress.
     pub compactions_now: u64,
 

@@ -296,7 +296,7 @@ fn rows_rejected_by_the_cache_are_not_acknowledged() {
         let write = ShardWrite { shard: shard.shard, group: shard.group, batch };
         let result = store.write(vec![write], SECOND).await;
         assert!(matches!(result, Err(Error::Full { .. })), "{result:?}");
-        assert_eq!((store.stats().points_full, store.stats().points_written), (1, 0));
+        assert_eq!((store.stats().points_cache_full, store.stats().points_written), (1, 0));
         assert!(
             crate::support::write(&store, &points(1), 2, SECOND).await.is_ok(),
             "other writes still succeed"

@@ -370,7 +370,7 @@ fn compaction_over_its_memory_limit_retries_with_fewer_files() {
     });
     let stats = store.stats();
     assert_eq!(stats.tsm_files_now, 1, "{stats:?}");
-    assert!(stats.compactions_narrowed > 0, "no compaction reached the memory limit: {stats:?}");
+    assert!(stats.compactions_restarted > 0, "no compaction reached the memory limit: {stats:?}");
     assert_eq!(stats.compaction_pool_used_now, 0, "compactions must release their memory");
 }
 

@@ -79,7 +79,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
     ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_refused),
     ("store_points_cache_full", "points in writes that failed because a cache was full", |store| {
-        store.points_full
+        store.points_cache_full
     }),
     ("commit_queue_now", "writes and deletes waiting for the WAL", |store| store.commit_queue_now),
     ("commit_queue_bytes_now", "bytes of writes and deletes waiting for the WAL", |store| {
@@ -128,7 +128,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("compactions_full", "compactions that reduced a shard to one file", |store| store.compactions_full),
     ("compactions_now", "compactions in progress", |store| store.compactions_now),
     ("compactions_restarted", "compactions restarted with fewer files because memory was low", |store| {
-        store.compactions_narrowed
+        store.compactions_restarted
     }),
     ("compaction_read_bytes", "bytes read by compactions", |store| store.compaction_bytes_read),
     ("compaction_written_bytes", "bytes written by compactions", |store| store.compaction_bytes_written),
@@ -249,7 +249,7 @@ mod tests {
         (counters.write_requests_ns, counters.query_duration_ns) = (250_000_000, 500_000_000);
         (counters.hints_queued, counters.cross_core_scans, counters.prometheus_samples_dropped) = (1, 2, 3);
         (store.wal_corruptions, store.scrub_corruptions) = (4, 5);
-        (store.compactions_narrowed, store.points_full) = (6, 7);
+        (store.compactions_restarted, store.points_cache_full) = (6, 7);
         let text = prometheus_text(&[core]);
         let check = |lines: String| assert!(text.contains(&lines), "missing:\n{lines}");
         for (old, old_value, new, new_value) in [

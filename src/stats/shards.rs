@@ -116,7 +116,7 @@ pub(super) fn shard_statistics(
             &[
                 ("diskBytes", stats.tsm_bytes_now),
                 ("writePointsDropped", writes.points_dropped),
-                ("writePointsErr", writes.points_full),
+                ("writePointsErr", writes.points_cache_full),
                 ("writePointsOk", writes.points),
                 ("writeReq", writes.batches),
                 ("writeReqOk", writes.batches),
@@ -167,7 +167,7 @@ mod tests {
         ShardStats {
             shard: ShardId(shard),
             dir: format!("data/7/{shard}"),
-            writes: ShardWrites { batches: 1, points: 2, values: 3, points_dropped: 4, points_full: 5 },
+            writes: ShardWrites { batches: 1, points: 2, values: 3, points_dropped: 4, points_cache_full: 5 },
             cache_bytes_now: 6,
             tsm_files_now: 7,
             tsm_bytes_now: 8,

@@ -437,7 +437,7 @@ impl<D: Disk> Shard<D> {
         writes.batches += 1;
         writes.points += inserted.rows;
         writes.values += inserted.values;
-        writes.points_full += inserted.dropped;
+        writes.points_cache_full += inserted.dropped;
         self.writes.set(writes);
     }
 

@@ -285,7 +285,7 @@ impl<D: Disk> Store<D> {
             Err(Error::Full { .. }) => {
                 // Retry with fewer files. Three files always fit in the pool.
                 running.shard.merge_files_max.set(running.inputs.len() / 2);
-                inner.stats.borrow_mut().compactions_narrowed += 1;
+                inner.stats.borrow_mut().compactions_restarted += 1;
                 running.merge.abandon().await?;
                 Ok(true)
             }

@@ -161,7 +161,7 @@ impl<D: Disk> Store<D> {
         stats.batches_written += 1;
         stats.points_written += inserted.rows;
         stats.values_written += inserted.values;
-        stats.points_full += inserted.dropped;
+        stats.points_cache_full += inserted.dropped;
         inserted
     }
 }
