@@ -25,9 +25,9 @@
 //!                varint  batch number, only if versions are tracked
 //! ```
 //!
-//! Delta encoding restarts in each long chunk, so that a reader can decode or skip it independently. Until a
-//! long chunk is full, its minimum and maximum only cover the rows on either side of a decrease in the
-//! timestamp.
+//! Delta encoding restarts in each long chunk, so that a reader can decode or skip it independently. While a
+//! long chunk is still being filled, its minimum and maximum are updated only when a row arrives out of
+//! order. They are finalized when the chunk is full.
 //!
 //! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
 //! prefetched for a group of rows at a time.
@@ -329,7 +329,7 @@ impl Cache {
         self.insert_rows::<true>(batch, positions, filter, number)
     }
 
-    /// Inserts rows, storing the batch number `number` in each if `NUMBERED` is set.
+    /// Inserts rows, storing `batch_number` in each if `NUMBERED` is set.
     fn insert_rows<const NUMBERED: bool>(
         &mut self,
         batch: &Batch,

@@ -10,9 +10,9 @@ use super::{Cache, RowList};
 use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
 use crate::model::{Rows, TimeRange};
 
-/// The search returns `NEWEST_ROWS` rows, and only runs if the series has more than `NEWEST_FACTOR` times as
-/// many.
+/// Number of rows that the search returns.
 const NEWEST_ROWS: usize = 4;
+/// The search runs only if the series has more than this many times `NEWEST_ROWS` rows.
 const NEWEST_FACTOR: usize = 4;
 /// Maximum number of chunks to decode. Needing more suggests that rows arrived newest first, in which case
 /// the caller reads the whole series.
@@ -54,8 +54,8 @@ struct GenerationSearch<'a> {
     next_chunk: Option<(u32, i64)>,
 }
 
-/// Returns the newest rows within `time` across `caches` (oldest generation first), with the fields in
-/// `wanted`. `rows` is the number of rows that the query needs, if known.
+/// Returns the newest rows within `time` across `caches` (oldest generation first), with only the
+/// `requested_fields`. `rows` is the number of rows that the query needs, if known.
 ///
 /// Returns `None` if the caller should read the whole series instead.
 pub fn newest(
@@ -239,8 +239,8 @@ impl<'a> Candidates<'a> {
     }
 }
 
-/// Summarizes the rows before `newest_from`. All rows at or after that timestamp are returned to the caller,
-/// even if there are more than `NEWEST_ROWS`.
+/// Summarizes the rows before `oldest_candidate_time`. All rows at or after that timestamp are returned to
+/// the caller, even if there are more than `NEWEST_ROWS`.
 fn summarize_older(
     searches: &[GenerationSearch<'_>],
     candidates: &Candidates<'_>,
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn newest_rows_are_found_despite_many_later_arrivals() {
         let late = (0..100_000).chain([500_000, 500_001, 500_002, 500_003, 500_004]).chain(100_000..250_000);
-        let (times, older) = newest_times(late, usize::MAX).expect("found");
+        let (times, older) = newest_times(late, usize::MAX).expect("search returned no rows");
         assert_eq!(times, [500_001, 500_002, 500_003, 500_004]);
         assert_eq!((older.time_min, older.time_max), (0, 500_000));
     }
@@ -371,7 +371,9 @@ mod tests {
         cache.insert(&mut index, &builder.finish(1, 1));
         let fields = [b"f".to_vec(), b"g".to_vec()];
         for rows in [1, usize::MAX] {
-            let newest = newest(&[&cache], &index, 0, TimeRange::ALL, &fields, rows).expect("found").rows;
+            let newest = newest(&[&cache], &index, 0, TimeRange::ALL, &fields, rows)
+                .expect("search returned no rows")
+                .rows;
             assert_eq!(newest.times, [99]);
             let value = |name: &[u8]| {
                 let at = newest.fields.iter().position(|field| field.name == name)?;
@@ -401,7 +403,8 @@ mod tests {
             Some((vec![999], before)),
             "newest row is a few chunks before the tail"
         );
-        let others = |times: &mut dyn Iterator<Item = i64>| newest_times(times, 1).expect("found").0;
+        let others =
+            |times: &mut dyn Iterator<Item = i64>| newest_times(times, 1).expect("search returned no rows").0;
         let far = (0..10).flat_map(|_| 100..900);
         assert_eq!(
             others(&mut (0..1_000).chain(far)),

@@ -112,17 +112,18 @@ mod tests {
     #[test]
     fn incremental_read_of_unsorted_rows_matches_full_read() {
         let (index, cache) = cache();
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
+        let position =
+            index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
         let all = cache
             .read(&index, position, ReadSelection::new(TimeRange::new(0, i64::MAX), None))
-            .expect("there are rows");
+            .expect("series has no rows");
         assert_eq!(all.times, (0..20_000).collect::<Vec<_>>());
         assert_eq!(all.columns[0].get(107), Some(Value::Integer(215)), "the later write should win");
         let mut buffer = RowBuffer::default();
         for _ in 0..2 {
             let mut cursor = cache
                 .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
-                .expect("there are rows");
+                .expect("series has no rows");
             let mut steps = 1;
             while !cursor.is_at_end() {
                 cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
@@ -138,12 +139,14 @@ mod tests {
         let run = |at: i64| 150 * at..150 * (at + 1);
         let (index, cache) =
             build_cache((0..40).flat_map(|at| [4 * at, 4 * at + 2, 4 * at + 3, 4 * at + 1]).flat_map(run));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let all = cache.read(&index, position, ReadSelection::ALL).expect("there are rows");
+        let position =
+            index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
+        let all = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
         assert_eq!(all.times, (0..24_000).collect::<Vec<_>>());
         let mut buffer = RowBuffer::default();
-        let mut cursor =
-            cache.begin_reading(&index, position, ReadSelection::ALL, &mut buffer).expect("there are rows");
+        let mut cursor = cache
+            .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
+            .expect("series has no rows");
         let mut steps = 1;
         assert!(!buffer.is_empty(), "the first step should produce rows");
         while !cursor.is_at_end() {
@@ -157,29 +160,32 @@ mod tests {
     #[test]
     fn duplicate_timestamps_count_as_work() {
         let (index, cache) = build_cache((0..20_000).map(|_| 8));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
+        let position =
+            index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
         let mut buffer = RowBuffer::default();
-        let mut cursor =
-            cache.begin_reading(&index, position, ReadSelection::ALL, &mut buffer).expect("there are rows");
+        let mut cursor = cache
+            .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
+            .expect("series has no rows");
         while !cursor.is_at_end() {
             let before = cursor.reorder_ns();
             cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
             assert!(cursor.reorder_ns() > before);
         }
         assert_eq!(buffer.len(), 1);
-        assert!(cursor.reorder_ns() > 200_000, "{} ns", cursor.reorder_ns());
+        assert!(cursor.reorder_ns() > 200_000, "estimated reorder cost is only {} ns", cursor.reorder_ns());
     }
 
     #[test]
     fn incremental_read_of_unsorted_rows_respects_time_range() {
         let (index, cache) = cache();
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
+        let position =
+            index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
         let mut buffer = RowBuffer::default();
         for (start, end) in [(0, 1), (104, 108), (5_000, 15_000), (19_999, 30_000), (20_000, 30_000)] {
             let span = TimeRange::new(start, end);
             let selection = ReadSelection::new(span, None);
             let mut cursor =
-                cache.begin_reading(&index, position, selection, &mut buffer).expect("there are rows");
+                cache.begin_reading(&index, position, selection, &mut buffer).expect("series has no rows");
             while !cursor.is_at_end() {
                 cache.read_step(&index, &mut cursor, selection, &mut buffer);
             }
@@ -187,7 +193,10 @@ mod tests {
             assert_eq!(buffer.times, times);
             let newest = times.iter().map(|time| 2 * time + i64::from(time % 100 == 7));
             let read = (0..times.len()).map(|at| buffer.columns[0].get(at));
-            assert!(read.eq(newest.map(|value| Some(Value::Integer(value)))), "{start} to {end}");
+            assert!(
+                read.eq(newest.map(|value| Some(Value::Integer(value)))),
+                "wrong values in time range {start}..{end}"
+            );
         }
     }
 
@@ -196,14 +205,15 @@ mod tests {
     fn random_rows_are_sorted_in_short_cancellable_steps() {
         let shuffled = (0..100_000).map(|row: i64| row * 7_919 % 40_009);
         let (index, cache) = build_cache(shuffled.chain((0..2_500).map(|_| 77)));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
-        let all = cache.read(&index, position, ReadSelection::ALL).expect("there are rows");
+        let position =
+            index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
+        let all = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
         assert_eq!(all.len(), 40_009);
         let mut buffer = RowBuffer::default();
         let mut read = |steps_max: usize| -> (usize, Rows) {
             let mut cursor = cache
                 .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
-                .expect("there are rows");
+                .expect("series has no rows");
             let (mut steps, mut step_ns_max) = (1, cursor.reorder_ns());
             while !cursor.is_at_end() && steps < steps_max {
                 let before = cursor.reorder_ns();
@@ -211,7 +221,7 @@ mod tests {
                 steps += 1;
                 step_ns_max = step_ns_max.max(cursor.reorder_ns() - before);
             }
-            assert!(step_ns_max < 400_000, "a step of {step_ns_max} ns");
+            assert!(step_ns_max < 400_000, "longest step took {step_ns_max} ns");
             (steps, Rows::clone(&buffer))
         };
         let (steps, rows) = read(usize::MAX);

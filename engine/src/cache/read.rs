@@ -15,9 +15,9 @@ use crate::prefetch::prefetch;
 /// Initial row capacity when a read covers only part of the cache's time range.
 const PARTIAL_READ_CAPACITY: usize = 256;
 
-/// A read of a series' first rows covers at least `FIRST_ROWS_MIN` rows, because queries often need more than
-/// one. It is only worthwhile if the series has `FIRST_FACTOR` times as many.
+/// Minimum number of rows covered by `first_rows_cutoff`, because queries often need more than one.
 const FIRST_ROWS_MIN: usize = 16;
+/// A cutoff is worthwhile only if the series has this many times more rows than the cutoff covers.
 const FIRST_FACTOR: usize = 4;
 
 /// Rows decoded between chances to yield. Takes about 50 µs with ten fields.
@@ -171,7 +171,7 @@ impl Cache {
         is_needed.then_some(self.batch_versions.as_slice())
     }
 
-    /// Returns a cursor at the first row that expects overwrites. Keeps the work counters.
+    /// Returns a cursor at the first row, with `has_overwrites` set. Preserves the cost counters.
     fn restart_cursor(&self, cursor: &RowCursor) -> RowCursor {
         let RowCursor { sorting_ns, reading_ns, reported_ns, .. } = *cursor;
         RowCursor { has_overwrites: true, sorting_ns, reading_ns, reported_ns, ..self.cursor(cursor.list) }

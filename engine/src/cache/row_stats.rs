@@ -30,8 +30,8 @@ impl RowStats {
     }
 }
 
-/// Returns how many rows fit in one set of columns, given `width` distinct fields in total and at most
-/// `widest` fields per row.
+/// Returns the maximum rows per columnar batch that stays within `CELLS_MAX`, given the number of distinct
+/// fields in all rows and the maximum number of fields in one row.
 pub fn max_rows_per_part(width: usize, widest: usize) -> usize {
     // In the worst case, no two rows share a field.
     rows_max(width).max((CELLS_MAX / widest.max(1)).isqrt())

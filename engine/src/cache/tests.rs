@@ -54,7 +54,7 @@ fn point() -> impl Strategy<Value = Point> {
     (0u8..4, prop_oneof![0i64..40, any::<i64>()], fields)
 }
 
-/// Checks incremental, time-range and newest-row reads against `want`.
+/// Checks incremental, time-range and newest-row reads against `expected_rows`.
 fn check_partial_reads(
     cache: &Cache,
     index: &ActiveIndex,
@@ -183,17 +183,20 @@ fn unsorted_rows_get_versions_only_on_overwrite() {
                 cache.insert(&mut index, &batch);
             }
             let mut buffer = RowBuffer::default();
-            let mut cursor = cache.begin_reading(&index, 0, ReadSelection::ALL, &mut buffer).expect("rows");
+            let mut cursor =
+                cache.begin_reading(&index, 0, ReadSelection::ALL, &mut buffer).expect("series has no rows");
             while !cursor.is_at_end() {
                 cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
             }
-            for rows in [buffer.into_rows(), cache.read(&index, 0, ReadSelection::ALL).expect("rows")] {
-                let at = rows.times.binary_search(&time).expect("timestamp is present");
+            for rows in
+                [buffer.into_rows(), cache.read(&index, 0, ReadSelection::ALL).expect("series has no rows")]
+            {
+                let at = rows.times.binary_search(&time).expect("written timestamp is missing");
                 let winner = Value::Integer(if overwrites { 9 } else { 5 });
                 assert_eq!(
                     (rows.columns[0].get(at), rows.has_versions()),
                     (Some(winner), overwrites),
-                    "{count}"
+                    "series of {count} rows"
                 );
                 assert_eq!(rows.len() as i64, count + i64::from(!overwrites));
             }
@@ -209,7 +212,7 @@ fn only_wanted_fields_and_times_are_read() {
     cache.insert(&mut index, &batch(&points));
     let rows = cache
         .read(&index, 0, ReadSelection::new(TimeRange::new(10, 13), Some(&[b"b".to_vec()])))
-        .expect("rows");
+        .expect("series has no rows");
     assert_eq!(rows.times, [10, 11, 12]);
     assert_eq!(rows.columns, [Column { data: ColumnData::Integer(vec![10, 11, 12]), present: None }]);
 }

@@ -188,7 +188,7 @@ impl ColumnLookup {
         self.candidates(fields, field).find(|at| fields[*at] == *field)
     }
 
-    /// Adds the columns with this name and another type to `found`.
+    /// Appends the columns with this name and another type to `columns`.
     fn other_types(&mut self, fields: &[Field], field: &Field, found: &mut Vec<usize>) {
         let is_other = |at: &usize| fields[*at].is_retyped(field);
         if fields.len() <= LINEAR_SEARCH_MAX {
@@ -409,7 +409,7 @@ impl<'a> Transposer<'a> {
         let (mut new, known) = (Vec::new(), &self.rows.fields);
         for field in &self.shapes[shape as usize].fields {
             let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&field.name));
-            // Fields are unique within a shape, so there is no need to search `new`.
+            // Fields are unique within a shape, so there is no need to search `new_fields`.
             columns.push(is_wanted.then(|| {
                 self.layout.lookup.position(known, field).unwrap_or_else(|| {
                     new.push(field);

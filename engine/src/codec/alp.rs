@@ -304,7 +304,7 @@ pub fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
             at += id_width;
             Lanes::with_upper(
                 rights,
-                u32::from_le_bytes(eight.try_into().expect("slice is 4 bytes long")),
+                u32::from_le_bytes(eight.try_into().expect("BUG: slice is not 4 bytes long")),
                 &shifts,
                 &lefts,
             )
@@ -351,8 +351,8 @@ mod tests {
         for power in POWERS {
             for near in 0..2_000 {
                 for digits in [near, (1 << 51) - 1 - near, (1 << 50) + near, power as i64 + near] {
-                    check(digits, power).expect("matches division");
-                    check(-digits, power).expect("matches division");
+                    check(digits, power).expect("result differs from division");
+                    check(-digits, power).expect("result differs from division");
                 }
             }
         }

@@ -172,11 +172,11 @@ fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
     let bits = [0, 1, 2, 3].map(|at| FIRST * W % 8 + at * W);
     let (words, shifts) = match const { load_strategy(W, FIRST) } {
         Load::Word => {
-            let word = group[start..start + 8].try_into().expect("eight bytes");
+            let word = group[start..start + 8].try_into().expect("BUG: slice is not 8 bytes long");
             (Lanes::all(i64::from_le_bytes(word)), bits)
         }
         Load::Halves => {
-            let halves = group[start..start + 32].try_into().expect("32 bytes");
+            let halves = group[start..start + 32].try_into().expect("BUG: slice is not 32 bytes long");
             (Lanes::from_halves(halves, bits.map(|bit| bit / 32)), bits.map(|bit| bit % 32))
         }
         Load::Bytes => (Lanes::words(&group[start..], bits.map(|bit| bit / 8)), bits.map(|bit| bit % 8)),
@@ -230,7 +230,7 @@ mod tests {
             pack(&values, width, &mut out);
             prop_assert_eq!(out.len(), 1 + packed_len(values.len(), width));
             let mut read = Vec::new();
-            unpack(&out[1..], width, values.len(), &mut read).expect("packed above");
+            unpack(&out[1..], width, values.len(), &mut read).expect("failed to unpack");
             for (at, value) in values.iter().enumerate() {
                 prop_assert_eq!(read[at] as u64, *value);
                 prop_assert_eq!(get(&out[1..], width, at), *value);

@@ -86,7 +86,7 @@ mod tests {
         encode(values, &mut out);
         // Decoding must append to existing values.
         let mut read = vec![true, false, true];
-        decode(&out, values.len(), &mut read).expect("encoded above");
+        decode(&out, values.len(), &mut read).expect("failed to decode");
         assert_eq!(read, [&[true, false, true], values].concat());
         out
     }

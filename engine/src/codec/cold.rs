@@ -91,7 +91,7 @@ mod tests {
         let (mut hot, mut cold) = (Vec::new(), Vec::new());
         encode_column(Values::Integer(&walk), Temperature::Hot, &mut hint, &mut hot);
         encode_column(Values::Integer(&walk), Temperature::Cold, &mut hint, &mut cold);
-        assert!(cold.len() < hot.len(), "{} {}", cold.len(), hot.len());
+        assert!(cold.len() < hot.len(), "cold encoding has {} bytes, hot only {}", cold.len(), hot.len());
         assert_eq!(cold[0], PCO);
         assert_eq!(decode_column(FieldType::Integer, &cold, 1024), Ok(ColumnData::Integer(walk)));
     }
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn mutated_cold_bytes_never_panic() {
         let values: Vec<f64> = (0..500).map(|at| (at * at % 977) as f64 / 10.0).collect();
-        let bytes = encode(&values).expect("encodes");
+        let bytes = encode(&values).expect("failed to encode");
         for at in 0..bytes.len() {
             for byte in [0, 1, 0x7f, 0x80, 0xff, bytes[at] ^ 0x10] {
                 let mut bytes = bytes.clone();

@@ -157,7 +157,7 @@ mod tests {
         let mut read = vec![1.5, f64::NAN, -0.0];
         let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
         let all = bits(&[&read, values].concat());
-        decode(&out, values.len(), &mut read).expect("encoded above");
+        decode(&out, values.len(), &mut read).expect("failed to decode");
         assert_eq!(bits(&read), all);
         out
     }
@@ -172,7 +172,7 @@ mod tests {
         let walk: Vec<f64> = (0..1024).map(|at| (2000 + at * 7919 % 300) as f64 / 10.0).collect();
         let bytes = check_with(&walk, &mut hint);
         assert_eq!(bytes[0], ALP);
-        assert!(bytes.len() < 1200, "{}", bytes.len());
+        assert!(bytes.len() < 1200, "encoded size is {} bytes", bytes.len());
         let places = hint.places();
         assert!(places.is_some());
         check_with(&walk, &mut hint);
@@ -189,7 +189,7 @@ mod tests {
         let uniform: Vec<f64> = (0..1024).map(|_| (next() >> 11) as f64 / (1u64 << 53) as f64).collect();
         let bytes = check(&uniform);
         assert_eq!(bytes[0], ALP_RD);
-        assert!(bytes.len() < 7500, "{}", bytes.len());
+        assert!(bytes.len() < 7500, "encoded size is {} bytes", bytes.len());
         let noise: Vec<f64> = (0..1024).map(|_| f64::from_bits(next() ^ next() >> 32)).collect();
         assert_eq!(check(&noise)[0], RAW);
     }

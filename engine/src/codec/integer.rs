@@ -172,7 +172,7 @@ mod tests {
         encode(values, &mut out);
         // Decoding must append to existing values.
         let mut read = vec![7, -7];
-        decode(&out, values.len(), &mut read).expect("encoded above");
+        decode(&out, values.len(), &mut read).expect("failed to decode");
         assert_eq!(read, [&[7, -7], values].concat());
         out
     }

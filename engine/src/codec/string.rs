@@ -140,7 +140,7 @@ mod tests {
         encode(&values, &mut out);
         // Decoding must append to existing values.
         let mut read = column(&["there", ""]);
-        decode(&out, values.len(), &mut read).expect("encoded above");
+        decode(&out, values.len(), &mut read).expect("failed to decode");
         let mut all = column(&["there", ""]);
         (0..values.len()).for_each(|at| all.push(values.get(at)));
         assert_eq!(read, all);

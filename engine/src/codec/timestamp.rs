@@ -226,7 +226,7 @@ mod tests {
         // Decoding must append to existing timestamps.
         let mut read = vec![9, -9];
         let (first, last) = (times.first().copied().unwrap_or(0), times.last().copied().unwrap_or(0));
-        decode(&out, times.len(), first, last, &mut read).expect("encoded above");
+        decode(&out, times.len(), first, last, &mut read).expect("failed to decode");
         assert_eq!(read, [&[9, -9], times].concat());
         out
     }
@@ -247,7 +247,7 @@ mod tests {
         let jitter: Vec<i64> =
             (0..1024).map(|row: i64| row * 10 * SECOND + (row * row * 7919 % 101) * 1_000_000).collect();
         let bytes = check(&jitter);
-        assert!(bytes.len() < 1024, "{}", bytes.len());
+        assert!(bytes.len() < 1024, "encoded size is {} bytes", bytes.len());
         assert_eq!(bytes[0], LINEAR);
     }
 

@@ -4,8 +4,9 @@
 //! These rules are visible in query results:
 //! * Floats are summed from first to last, starting from `-0.0` (the additive identity). For a single series
 //!   this matches InfluxDB bit for bit.
-//! * With [`LONG_SUM`] or more values, floats are instead distributed round-robin over [`LANES`] partial
-//!   sums. This is many times faster and more accurate, but the last digits can differ from InfluxDB's.
+//! * With [`VECTORIZED_SUM_MIN`] or more values, floats are instead distributed round-robin over [`LANES`]
+//!   partial sums. This is many times faster and more accurate, but the last digits can differ from
+//!   InfluxDB's.
 //! * A block's stored sum is this kernel applied to the block's present values.
 //! * Integer sums wrap.
 //! * Minimum and maximum select the first of several equal values, and prefer any number to NaN.
@@ -50,7 +51,7 @@ pub fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usiz
     }
 }
 
-/// Calls `each` with every present row within `rows`, ascending.
+/// Calls `visit` with every present row within `rows`, in ascending order.
 #[inline]
 pub fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: impl FnMut(usize)) {
     match present {
@@ -350,7 +351,7 @@ mod tests {
             want += value;
         }
         assert_eq!(sum_floats(&values, None, 0..5), Some(want));
-        assert!(sum_floats(&[-0.0], None, 0..1).expect("one value").is_sign_negative());
+        assert!(sum_floats(&[-0.0], None, 0..1).expect("sum of one value is missing").is_sign_negative());
         assert_eq!(sum_floats(&values, None, 2..2), None);
         assert_eq!(sum_floats(&values, Some(&Bitmap::filled(5, false)), 0..5), None);
     }

@@ -16,7 +16,7 @@ pub(super) fn time_order(times: &[i64]) -> Vec<u32> {
     order
 }
 
-/// Appends the indices in `range` to `order`, stably sorted by timestamp. `later` is a scratch buffer.
+/// Appends the indices in `range` to `order`, stably sorted by timestamp.
 pub(super) fn sort_range(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) {
     let start = order.len();
     if !merge_runs(times, range.clone(), order, later) {

@@ -24,7 +24,7 @@ impl TagNames {
         Self { names }
     }
 
-    /// Calls `found` with the output position and value of each requested tag that the series has.
+    /// Calls `visit` with the output position and value of each requested tag that the series has.
     pub fn for_each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
         if self.names.is_empty() {
             return;
@@ -63,7 +63,10 @@ mod tests {
         let key = SeriesKey::build(b"m", &[(b"a", b"1"), (b"b=", b"x y"), (b"c", b"3"), (b"d,", b"4")]);
         let values = |names: &[&[u8]]| {
             let values = TagNames::new(names.iter().copied()).values(&key.0);
-            values.into_iter().map(|value| String::from_utf8(value).expect("text")).collect::<Vec<_>>()
+            values
+                .into_iter()
+                .map(|value| String::from_utf8(value).expect("tag value is not UTF-8"))
+                .collect::<Vec<_>>()
         };
         assert_eq!(values(&[b"c", b"none", b"a"]), ["3", "", "1"]);
         assert_eq!(values(&[b"d,", b"b=", b"a", b"a", b"c"]), ["4", "x y", "1", "1", "3"]);

@@ -20,7 +20,7 @@ const MERGE_NS: usize = 12;
 /// The state of an incremental sort of one series' rows.
 #[derive(Debug, Default)]
 pub(crate) struct IncrementalSort {
-    /// Row positions, sorted by timestamp within each run of `width` rows. The last run may be shorter.
+    /// Row positions, sorted by timestamp within each run of `run_len` rows. The last run may be shorter.
     positions: Vec<u32>,
     width: usize,
     /// Start of the next pair of runs to merge.

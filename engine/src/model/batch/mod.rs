@@ -343,7 +343,8 @@ impl<'a> ShapeRef<'a> {
         let bytes = self.bytes;
         let mut at = 4 + le_u16(bytes, 0) as usize;
         (0..self.field_count()).map(move |_| {
-            let field_type = FieldType::from_byte(bytes[at]).expect("types are checked when a batch is read");
+            let field_type =
+                FieldType::from_byte(bytes[at]).expect("BUG: invalid field type in a validated batch");
             let length = le_u16(bytes, at + 1) as usize;
             let name = &bytes[at + 3..at + 3 + length];
             at += 3 + length;
@@ -486,12 +487,12 @@ fn le_u16(bytes: &[u8], at: usize) -> u16 {
 
 #[inline]
 fn le_u32(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("BUG: slice is not 4 bytes long"))
 }
 
 #[inline]
 fn le_u64(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: slice is not 8 bytes long"))
 }
 
 #[cfg(test)]

@@ -24,17 +24,18 @@ fn sample() -> Batch {
 
 #[test]
 fn batch_round_trips() {
-    let batch = Batch::from_bytes(sample().into_bytes()).expect("valid");
+    let batch = Batch::from_bytes(sample().into_bytes()).expect("failed to parse the batch");
     assert_eq!(batch.version(), (7, 1));
     let mut key = Vec::new();
     assert_eq!(batch.series().next(&mut key), Some(series_key::hash(b"cpu,host=a")));
     assert_eq!(key, b"cpu,host=a");
     let shape = batch.shape(0);
     assert_eq!(shape.measurement(), b"cpu");
-    let row = batch.rows().next().expect("one row");
+    let row = batch.rows().next().expect("batch has no rows");
     assert_eq!(row.timestamp, 42);
     let mut values = row.values;
-    let read: Vec<_> = shape.fields().map(|(t, _)| take_value(&mut values, t).expect("value")).collect();
+    let read: Vec<_> =
+        shape.fields().map(|(t, _)| take_value(&mut values, t).expect("failed to decode a value")).collect();
     assert_eq!(read, vec![Value::Integer(-3), Value::String(b"x".to_vec()), Value::Float(1.5)]);
 }
 
@@ -45,7 +46,7 @@ fn keys_over_the_index_limit_are_rejected() {
         let key = vec![b'k'; length];
         builder.add_series(series_key::hash(&key), &key);
         let batch = builder.finish(1, 1);
-        assert_eq!(Batch::from_bytes(batch.into_bytes()).is_ok(), is_accepted, "{length}");
+        assert_eq!(Batch::from_bytes(batch.into_bytes()).is_ok(), is_accepted, "key of {length} bytes");
     }
 }
 
@@ -53,7 +54,10 @@ fn keys_over_the_index_limit_are_rejected() {
 fn truncated_batch_is_rejected_at_every_length() {
     let bytes = sample().into_bytes();
     for length in 0..bytes.len() {
-        assert!(Batch::from_bytes(bytes[..length].to_vec()).is_err(), "{length}");
+        assert!(
+            Batch::from_bytes(bytes[..length].to_vec()).is_err(),
+            "accepted a batch truncated to {length} bytes"
+        );
     }
 }
 
@@ -76,7 +80,7 @@ proptest! {
             builder.add_row(*series as u32, shape, *time, &values);
         }
         let batch = builder.finish(1, 2);
-        let batch = Batch::from_bytes(batch.into_bytes()).expect("valid");
+        let batch = Batch::from_bytes(batch.into_bytes()).expect("failed to parse the batch");
         let table = batch.series().decode_all();
         for (position, key) in keys.iter().enumerate() {
             let want = (series_key::hash(key.as_bytes()), key.as_bytes());
@@ -107,7 +111,7 @@ proptest! {
                 prop_assert!((row.series as usize) < count);
                 let mut values = row.values;
                 for (field_type, _) in batch.shape(row.shape).fields() {
-                    take_value(&mut values, field_type).expect("checked");
+                    take_value(&mut values, field_type).expect("validated batch has a malformed value");
                 }
             }
         }
