@@ -12,7 +12,8 @@ pub const HEADERS_MAX: usize = 100;
 /// Maximum bytes of a request line passed to hyper, which rejects URLs over 65,534 bytes.
 pub const REQUEST_LINE_BYTES_MAX: usize = 60 << 10;
 
-/// Bytes of a query string beyond [`REQUEST_LINE_BYTES_MAX`]. InfluxDB accepts a head of 1 MiB.
+/// Maximum bytes of a query string beyond [`REQUEST_LINE_BYTES_MAX`]. InfluxDB accepts 1 MiB of request
+/// headers.
 pub const QUERY_OVERFLOW_BYTES_MAX: usize = 1 << 20;
 
 /// A body of unknown length reserves memory in steps of this many bytes.
@@ -42,8 +43,8 @@ pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time without progress while writing a response.
 pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a cancellable request runs before a client that has stopped sending is probed. A quicker response
-/// is sent in one write, for simple clients that read only once.
+/// How long a cancellable request runs before a client that has stopped sending is probed for a disconnect.
+/// Faster responses are sent in one write, because some simple clients read only once.
 pub const PROBE_AFTER: Duration = Duration::from_millis(200);
 
 /// How long a keep-alive connection may go without a request. Agents write every 10 s to a few minutes.

@@ -119,13 +119,13 @@ impl Reservation {
         self.bytes
     }
 
-    /// Returns the most that this reservation can ever hold.
+    /// Returns the maximum size of this reservation, which is the size of the pool.
     pub fn limit(&self) -> u64 {
         self.pool.limit()
     }
 
-    /// Takes more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be too small,
-    /// and with [`Error::PoolFull`] if a later attempt may succeed.
+    /// Reserves `bytes` more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be
+    /// too small, and with [`Error::PoolFull`] if a later attempt may succeed.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
         if bytes > self.limit() - self.bytes {
             return Err(Error::TooLarge { bytes_max: self.limit() });
@@ -161,7 +161,7 @@ mod tests {
             let mut first = Box::pin(pool.reserve(50));
             let mut second = Box::pin(pool.reserve(10));
             assert!(poll_once(&mut first).await.is_none());
-            assert!(poll_once(&mut second).await.is_none(), "a smaller one may not overtake");
+            assert!(poll_once(&mut second).await.is_none(), "a smaller reservation overtook an earlier one");
             drop(held);
             assert!(poll_once(&mut second).await.is_none());
             let first = poll_once(&mut first).await.unwrap().unwrap();

@@ -1,4 +1,8 @@
-//! Handling of clients that disconnect during a request.
+//! Detects clients that disconnect during a request.
+//!
+//! The end of the input does not prove a disconnect, because a client may half-close its socket and still
+//! read the response. The server therefore sends a *probe*: one byte that is valid at that point of the
+//! response. If the client has closed its socket, the probe triggers a TCP reset.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,13 +12,13 @@ use crate::limits::PROBE_AFTER;
 
 /// The start of every status line.
 pub(super) const STATUS_PREFIX: &[u8] = b"HTTP/1.";
-/// Most probes in a row. Go's client accepts 16 digits in a chunk size, of which the size itself takes up to
-/// 8.
+/// Maximum number of consecutive probes. Go's client accepts 16 digits in a chunk size, and the size itself
+/// takes up to 8.
 const PROBES_MAX: usize = STATUS_PREFIX.len();
-/// The time between the first two probes. It doubles, so together they cover a minute.
+/// Interval between the first two probes. It doubles after each probe, so all probes span about a minute.
 const PROBE_INTERVAL_MS: u64 = 1_000;
 
-/// Lets a handler declare that the rest of its request only reads.
+/// A handle that marks a request as safe to cancel, because its remaining work has no side effects.
 #[derive(Clone)]
 pub struct Cancellation {
     connection: Rc<Connection>,
@@ -27,7 +31,7 @@ impl Cancellation {
         Self { connection: Rc::clone(connection), request: connection.hangup.request.get() }
     }
 
-    /// From now on the handler's future and its response are dropped if the client is gone. Has no effect
+    /// Allows the handler's future and its response to be dropped if the client disconnects. Has no effect
     /// once the request has ended.
     pub fn allow(&self) {
         let hangup = &self.connection.hangup;
@@ -49,7 +53,8 @@ pub(super) struct Hangup {
     /// The number of probes since the last output, and the earliest time for the next one.
     probes: Cell<usize>,
     probe_due_ms: Cell<u64>,
-    /// All further output is discarded, so that a cancelled response cannot look complete.
+    /// Whether the client has disconnected. All further output is then discarded, so that a cancelled
+    /// response cannot look complete.
     is_gone: Cell<bool>,
 }
 
@@ -77,8 +82,8 @@ enum Input {
     Unknown,
     /// A read is pending, and wakes the connection when the input ends.
     Open,
-    /// The input has ended or continues with the next request, so reading reveals nothing more. The socket is
-    /// checked once per tick instead.
+    /// The input has ended or the next request has begun, so a read can no longer detect a disconnect. The
+    /// socket is checked once per tick instead.
     Exhausted {
         is_check_due: bool,
     },
@@ -168,7 +173,7 @@ impl Hangup {
         self.set_input(Input::Open);
     }
 
-    /// Records that the current request's input has ended, with or without another request behind it.
+    /// Records that the current request's input has ended, whether or not another request follows.
     pub fn input_ended(&self) {
         self.set_input(Input::Exhausted { is_check_due: true });
     }

@@ -29,9 +29,9 @@ pub(super) struct HyperIo<S> {
     request_line: RequestLine,
     /// Bytes already read, which hyper receives before any others.
     buffered: VecDeque<u8>,
-    /// A byte that was read while watching for a hang-up. It follows `buffered`.
+    /// A byte that was read while checking for a disconnect. It follows `buffered`.
     peeked: Option<u8>,
-    /// How many bytes of the next response have been sent already, as probes.
+    /// Number of bytes of the next response that were already sent as probes.
     sent_early: usize,
 }
 
@@ -63,8 +63,8 @@ impl<S: Stream> HyperIo<S> {
         self.request_line.take_overflow()
     }
 
-    /// Finds out whether the client of a cancellable request is gone, and wakes the task if so. Call it after
-    /// polling hyper, which then has no output buffered unless the socket is full.
+    /// Checks whether the client of a cancellable request has disconnected, and wakes the task if so. Call it
+    /// after polling hyper, because hyper then has no buffered output unless the socket is full.
     pub(super) fn watch(&mut self, connection: &Connection, cx: &mut Context<'_>) {
         let hangup = &connection.hangup;
         loop {
@@ -74,8 +74,8 @@ impl<S: Stream> HyperIo<S> {
                     Poll::Pending => return hangup.input_is_open(),
                     Poll::Ready(()) => {
                         hangup.input_ended();
-                        // hyper may be waiting for the byte that was read, and the body may have one to
-                        // release.
+                        // Poll again, because hyper may be waiting for the peeked byte, and an HTTP/1.0 body
+                        // may now send its withheld last byte.
                         cx.waker().wake_by_ref();
                     }
                 },
@@ -95,8 +95,8 @@ impl<S: Stream> HyperIo<S> {
         }
     }
 
-    /// Waits for one more byte or the end of the input. An error counts as its end: TLS reports a half-close
-    /// without a `close_notify` that way.
+    /// Waits for one more byte or the end of the input. An error counts as the end of the input, because TLS
+    /// reports a half-close without `close_notify` as an error.
     fn peek(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.peeked.is_none() {
             let mut byte = [0];
@@ -117,12 +117,13 @@ impl<S: Stream> HyperIo<S> {
         let Some(&byte) = byte else { return false };
         let is_sent = matches!(Pin::new(&mut self.stream).poll_write(cx, &[byte]), Poll::Ready(Ok(1)));
         self.sent_early += usize::from(is_sent && matches!(probe, Probe::Status));
-        // hyper's next flush completes this one, and reports its error.
+        // If this flush is incomplete or fails, hyper's next flush completes it or reports the error.
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
         is_sent
     }
 
-    /// Returns how many of the next `length` bytes of output count as written without being sent, if any.
+    /// Returns how many of the next `length` output bytes to skip, because they were already sent as probes
+    /// or the client has disconnected. Returns `None` if they must be written normally.
     fn unsent(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
         if self.is_gone() {
             return Some(length());
@@ -198,7 +199,8 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
         if let Some(encoded) = self.on_read(read).filter(|_| count > 0) {
             if encoded.is_empty() {
-                // All of it was diverted, and hyper would take an empty read for the end of the input.
+                // All bytes went to the query overflow. An empty read would look like EOF to hyper, so read
+                // again.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -262,7 +264,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
     }
 }
 
-/// hyper's access to a stream that the connection also uses between two polls of hyper.
+/// A stream shared between hyper and the disconnect check, which runs between polls of hyper.
 pub(super) struct Shared<'a, S>(pub &'a RefCell<HyperIo<S>>);
 
 impl<S: Stream> hyper::rt::Read for Shared<'_, S> {

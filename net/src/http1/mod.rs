@@ -118,8 +118,8 @@ impl Connections {
                 (Box::pin(handler(peer, request)), reservation)
             });
             async move {
-                // Nobody receives the response to a cancelled request. It only lets hyper go on to the next
-                // one.
+                // The client of a cancelled request has disconnected. This empty response only lets hyper
+                // continue with the next request.
                 let cancelled = poll_fn(|_| match active.is_cancelled() {
                     true => Poll::Ready(Response::new(ResponseBody::empty())),
                     false => Poll::Pending,
@@ -170,7 +170,7 @@ impl Connections {
     }
 }
 
-/// Returns the response to a URL that is too long, or that finds the pool full.
+/// Returns the error response for a URL that is too long or does not fit in the memory pool.
 fn reject_url(error: &Error) -> Response<ResponseBody> {
     let (status, text) = match error {
         Error::PoolFull { .. } => {

@@ -4,7 +4,7 @@
 //! These bytes are percent-encoded before hyper sees them. Only the request line is changed.
 //!
 //! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper
-//! as an [`Overflow`], and [`query`] returns the whole of it.
+//! as an [`Overflow`], and [`query`] returns the complete string.
 
 use http::Request;
 use http::request::Parts;
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::limits::{QUERY_OVERFLOW_BYTES_MAX, REQUEST_LINE_BYTES_MAX};
 use crate::pool::{Pool, Reservation};
 
-/// Returns a request's whole query string, of which its `Uri` may hold only the start.
+/// Returns a request's complete query string. Its `Uri` may hold only a prefix.
 pub fn query(parts: &Parts) -> &str {
     match parts.extensions.get::<LongQuery>() {
         Some(LongQuery(query)) => query,
@@ -27,13 +27,13 @@ struct LongQuery(String);
 /// The end of a query string that is too long for hyper.
 pub(super) struct Overflow {
     encoded: Vec<u8>,
-    /// Its length as sent.
+    /// Length in bytes before percent-encoding.
     bytes: usize,
     reservation: Reservation,
 }
 
 impl Overflow {
-    /// Copies of the query string that exist at a time: this one, and the one that the handler decodes.
+    /// Number of copies of the query string in memory at once: `encoded` and the handler's decoded copy.
     const COPIES: u64 = 2;
 
     fn push(&mut self, bytes: &[u8]) -> Result<()> {

@@ -92,7 +92,7 @@ impl ResponseBody {
                 let mut encoder =
                     GzEncoder::new(Vec::with_capacity(bytes.len() / 4 + 64), Compression::fast());
                 let compressed = encoder.write_all(&bytes).and_then(|()| encoder.finish());
-                Kind::Full(Some(compressed.expect("writing to memory cannot fail").into()))
+                Kind::Full(Some(compressed.expect("BUG: gzip failed to write to memory").into()))
             }
             Kind::Full(Some(bytes)) => {
                 let slices = (0..bytes.len()).step_by(GZIP_STEP_BYTES);
@@ -189,8 +189,8 @@ impl Stream for Gzip {
     }
 }
 
-/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until
-/// more follows or the client's input ends.
+/// A streamed HTTP/1.0 body. It has no chunk sizes that could carry a disconnect probe, so its last byte is
+/// withheld to serve as one. The byte is sent when more data follows or the client's input ends.
 struct Withholding {
     chunks: Fuse<Chunks>,
     connection: Rc<Connection>,

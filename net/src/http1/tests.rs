@@ -56,7 +56,7 @@ fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String 
             }
         };
         zip(serve, client_task).await.0.ok();
-        assert_eq!(pool.used(), 0, "all reserved bytes are released");
+        assert_eq!(pool.used(), 0, "reserved memory was not released");
         String::from_utf8(got).unwrap()
     })
 }

@@ -69,7 +69,7 @@ enum ControlFrame {
 pub struct ClientState {
     pub wire: Wire,
     calls: BTreeMap<u32, Call>,
-    /// The next stream ID. This array and the two below are indexed by [`class`].
+    /// The next stream ID. This array and the two below are indexed by [`flow_class`].
     next_stream: [u32; 2],
     /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],

@@ -10,10 +10,11 @@ const INPUT_BYTES_MAX: usize = 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX);
 /// No more frames are written while this many bytes are unsent. This bounds the delay of urgent frames.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-/// A PING is sent after this much silence while a response is pending. The caller ticks once per second.
+/// A PING is sent after this long without input while a response is pending. The caller ticks once per
+/// second.
 const PING_AFTER_MS: u64 = 900;
 
-/// A PING is sent after this much silence on an idle connection, to detect dead peers.
+/// A PING is sent after this long without input on an idle connection, to detect dead peers.
 const IDLE_PING_AFTER_MS: u64 = 60_000;
 
 /// The connection is closed if nothing arrives for this long after a PING. The timeout is generous because

@@ -178,7 +178,7 @@ impl Hello {
         let mut read_int = |bytes: usize| -> Result<u64, HandshakeError> {
             let (field, after) = rest.split_at_checked(bytes).ok_or(HandshakeError::Corrupt)?;
             rest = after;
-            Ok(field.iter().rev().fold(0, |read_int, byte| read_int << 8 | u64::from(*byte)))
+            Ok(field.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
         };
         let versions = (read_int(2)? as u16, read_int(2)? as u16);
         let lane = if read_int(1)? == 1 { Lane::Bulk } else { Lane::LowLatency };
@@ -232,7 +232,7 @@ pub struct Negotiated {
 }
 
 impl Handshake {
-    /// Starts the client side. `expected` is the ID of the node to reach, or 0 for any node.
+    /// Starts the client side. `expected_node` is the ID of the node to reach, or 0 for any node.
     pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
         let mut handshake = Self::new(Role::Client, identity, secret, lane, expected);
         handshake.output = handshake.local.encode();

@@ -112,7 +112,7 @@ impl Pair {
     fn deliver_requests(&mut self) -> Result<(), CloseReason> {
         self.client.write_frames(self.now_ms);
         let space = self.server.wire.read_buffer();
-        assert!(space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX), "memory is bounded");
+        assert!(space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX), "read buffer exceeds two frames");
         let count = self.random.below(200_000).min(space.len()).min(self.client.wire.unsent().len());
         space[..count].copy_from_slice(&self.client.wire.unsent()[..count]);
         self.client.wire.mark_sent(count);
@@ -316,7 +316,7 @@ fn unresponsive_peer_is_pinged_and_then_times_out() {
     assert!(client.wire.unsent().is_empty());
     assert!(client.wire.tick(1_000, true).is_ok());
     client.write_frames(1_000);
-    assert_eq!(client.wire.unsent().len(), HEADER_BYTES, "a PING");
+    assert_eq!(client.wire.unsent().len(), HEADER_BYTES, "expected exactly one PING frame");
     assert!(client.wire.tick(10_999, true).is_ok());
     assert_eq!(client.wire.silent_ms(4_000), 3_000);
     assert_eq!(client.wire.tick(11_000, true), Err(CloseReason::TimedOut));

@@ -1,8 +1,8 @@
 //! A stream that stays readable after its peer has stopped reading.
 //!
-//! A sender may close its socket without waiting for responses. The first response then resets the connection
-//! and the next one fails, while complete requests still wait in the receive buffer. A protocol that ended at
-//! that error would lose them.
+//! A client may close its socket without waiting for responses. Writing the first response then resets the
+//! connection and the next write fails, while complete requests are still in the receive buffer. Closing the
+//! connection on that error would lose them.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -13,7 +13,7 @@ use futures_lite::{AsyncRead, AsyncWrite};
 
 use super::{Peer, Stream};
 
-/// Discards all output from the first write error on. [`Stream::is_broken`] reports that this has happened.
+/// Discards all output after the first write error. [`Stream::is_broken`] then returns true.
 pub struct Draining<S> {
     stream: S,
     has_failed: bool,

@@ -34,8 +34,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
     fn limit_unsent_bytes(&self) {}
 
-    /// Returns whether the peer is known to be gone, without sending data. A closed TCP peer is noticed
-    /// only after it has been sent something.
+    /// Returns whether the peer is known to have disconnected, without sending data. A closed TCP peer is
+    /// detected only after a write to it.
     fn is_broken(&self) -> bool {
         false
     }

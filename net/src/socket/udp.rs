@@ -83,8 +83,9 @@ impl Datagrams {
                 message
             })
             .collect();
-        // SAFETY: each header points at one vector over 64 KiB of `bytes`, and at one control buffer and one
-        // name of the lengths it states; all of them outlive the call, and none is used otherwise meanwhile.
+        // SAFETY: each header points to one iovec over 64 KiB of `bytes`, one control buffer and one address
+        // buffer, with their correct lengths. All of them outlive the call, and nothing else accesses them
+        // during it.
         let count = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -149,9 +150,11 @@ mod tests {
     use super::*;
 
     fn pair() -> (UdpSocket, UdpSocket) {
-        let receiver = UdpSocket::bind("127.0.0.1:0").expect("bind");
-        let sender = UdpSocket::bind("127.0.0.1:0").expect("bind");
-        sender.connect(receiver.local_addr().expect("address")).expect("connect");
+        let receiver = UdpSocket::bind("127.0.0.1:0").expect("failed to bind the receiver");
+        let sender = UdpSocket::bind("127.0.0.1:0").expect("failed to bind the sender");
+        sender
+            .connect(receiver.local_addr().expect("failed to get the local address"))
+            .expect("failed to connect");
         (sender, receiver)
     }
 
@@ -159,15 +162,15 @@ mod tests {
     fn queued_datagrams_arrive_intact_in_one_batch() {
         let (sender, receiver) = pair();
         for number in 0..5usize {
-            sender.send(&vec![number as u8; number * 1_000]).expect("send");
+            sender.send(&vec![number as u8; number * 1_000]).expect("failed to send a datagram");
         }
         let mut datagrams = Datagrams::default();
-        assert_eq!(datagrams.receive(receiver.as_fd()).expect("take"), 5);
+        assert_eq!(datagrams.receive(receiver.as_fd()).expect("failed to receive datagrams"), 5);
         for (number, (from, datagram)) in datagrams.iter().enumerate() {
             assert_eq!(datagram, vec![number as u8; number * 1_000]);
             assert_eq!(from.to_string(), "127.0.0.1");
         }
-        let error = datagrams.receive(receiver.as_fd()).expect_err("nothing more");
+        let error = datagrams.receive(receiver.as_fd()).expect_err("received an unexpected datagram");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         assert!(datagrams.is_empty());
     }
@@ -175,10 +178,10 @@ mod tests {
     #[test]
     fn kernel_drops_are_counted() {
         let (sender, receiver) = pair();
-        count_drops(receiver.as_fd()).expect("the kernel counts");
+        count_drops(receiver.as_fd()).expect("failed to enable drop counting");
         let mut sent = 0u32;
         for _ in 0..5_000 {
-            sender.send(&[0; 1_000]).expect("send");
+            sender.send(&[0; 1_000]).expect("failed to send a datagram");
             sent += 1;
         }
         let mut datagrams = Datagrams::default();
@@ -187,9 +190,9 @@ mod tests {
             received += count as u32;
         }
         // The count comes with a datagram that was queued after the drops.
-        sender.send(b"last").expect("send");
-        datagrams.receive(receiver.as_fd()).expect("take");
-        assert!(received < sent, "the queue is bounded");
+        sender.send(b"last").expect("failed to send a datagram");
+        datagrams.receive(receiver.as_fd()).expect("failed to receive datagrams");
+        assert!(received < sent, "the kernel dropped no datagrams");
         assert_eq!(datagrams.dropped(), sent - received);
     }
 }

@@ -92,8 +92,9 @@ pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<Owned
     use std::os::unix::fs::{FileTypeExt, PermissionsExt};
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
-            // A datagram socket cannot connect to a stream socket, so its owner notices nothing. The error
-            // tells a stale file from a bound socket, even from one that does not listen yet.
+            // Use a datagram socket, which cannot connect to a stream socket and so does not disturb it.
+            // The error distinguishes a stale file (`ECONNREFUSED`) from a bound stream socket
+            // (`EPROTOTYPE`), even one that is not listening yet.
             match std::os::unix::net::UnixDatagram::unbound()?.connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
                 Err(error) if error.raw_os_error() != Some(libc::EPROTOTYPE) => return Err(error),
@@ -164,7 +165,10 @@ impl Drop for Accepted {
 impl Accepted {
     /// Creates the stream on this core. Nothing has been read from it yet.
     pub fn open(mut self) -> io::Result<BoxStream> {
-        let socket = self.socket.take().ok_or_else(|| io::Error::other("BUG: opened twice"))?;
+        let socket = self
+            .socket
+            .take()
+            .ok_or_else(|| io::Error::other("BUG: accepted connection was opened twice"))?;
         let stream = socket.bind_to_executor();
         let peer = if self.is_unix {
             Peer::Unix

@@ -68,7 +68,7 @@ struct Wire {
 }
 
 impl Wire {
-    /// splitmix64.
+    /// Returns the next pseudorandom number (SplitMix64).
     fn random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
