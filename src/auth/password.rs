@@ -35,7 +35,7 @@ mod tests {
     fn influxdb_bcrypt_hashes_are_verified() {
         // influxd uses cost 10. The minimum cost keeps the test fast.
         let hash = bcrypt::hash_with_salt("secret", 4, [7; 16])
-            .expect("hashes")
+            .expect("failed to hash the password")
             .format_for_version(bcrypt::Version::TwoA);
         assert!(hash.starts_with("$2a$04$"));
         assert!(verify("secret", &hash) && !verify("Secret", &hash) && !verify("secret", "$2a$04$"));
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn hash_matches_only_its_password() {
-        let hash = hash("secret", [7; 16]).expect("hashes");
+        let hash = hash("failed to hash the password", [7; 16]).expect("hashes");
         assert!(hash.starts_with("$argon2id$"));
         assert!(verify("secret", &hash));
         assert!(!verify("Secret", &hash));

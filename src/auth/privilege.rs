@@ -175,7 +175,7 @@ mod tests {
                 privileges: vec![],
             });
         }
-        let query = parse_query(text, &Parameters::new()).expect("parses");
+        let query = parse_query(text, &Parameters::new()).expect("failed to parse the query");
         let resolve = |statement| ResolvedStatement::new(statement, database, "");
         let statements: Vec<_> = query.statements.into_iter().map(resolve).collect();
         match authorize(&statements, user, &meta) {

@@ -17,7 +17,7 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of one part of a schema response.
 pub const PART_BYTES: usize = 256 << 10;
 
-/// The body of [`Call::Scan`](crate::cluster::Call::Scan).
+/// The body of [`RpcMethod::Scan`](crate::cluster::RpcMethod::Scan).
 #[derive(Debug, PartialEq)]
 pub struct RemoteScanRequest {
     /// Whether the query is already classified as long-running.
@@ -117,7 +117,7 @@ impl BinaryCodec for ReadMessage {
             }
             4 => Self::Failed(BinaryCodec::take(bytes)?),
             5 => Self::Stale,
-            _ => return Err(Malformed("read response message")),
+            _ => return Err(Malformed("unknown read response message")),
         })
     }
 }

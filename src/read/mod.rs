@@ -70,7 +70,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest that a query waits for newer cluster metadata or for the status of other nodes.
 const META_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// For this long after startup, queries wait for hinted handoff instead of returning incomplete results.
+/// For this long after startup, queries wait for hints to arrive instead of returning incomplete results.
 const HINT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Local shards, grouped by owning core.
@@ -103,7 +103,7 @@ pub struct FanOut {
 
 impl FanOut {
     pub fn new(cores: Cores, peers: Peers) -> Self {
-        let (cache, next_index_build_ns, placements, may_be_incomplete, trust) = Default::default();
+        let (cache, next_index_build_ns, placements, may_be_incomplete, assumptions) = Default::default();
         let started_ns = cores.runtime().monotonic_ns();
         Self {
             cores,
@@ -113,7 +113,7 @@ impl FanOut {
             next_index_build_ns,
             placements,
             may_be_incomplete,
-            assumptions: trust,
+            assumptions,
         }
     }
 
@@ -217,10 +217,10 @@ impl FanOut {
                         shards.local.entry(core).or_default().push(shard);
                     }
                     core => {
-                        let (selector, local_staleness) = (others().collect(), core.map(|_| staleness));
+                        let (owners, local_staleness) = (others().collect(), core.map(|_| staleness));
                         shards.remote.push(RemoteShard {
                             shard,
-                            owners: selector,
+                            owners,
                             local_staleness,
                             time: group.range(),
                         });
@@ -448,9 +448,9 @@ impl DataSource for FanOut {
     }
 
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {
-        let ShardRouting { local: here, remote: away } =
+        let ShardRouting { local, remote } =
             self.route_shards(policy, time, &ReplicaSelector::new(self.cores.cluster_progress()));
-        here.values().map(|shards| shards.len() as u64).sum::<u64>() + away.len() as u64
+        local.values().map(|shards| shards.len() as u64).sum::<u64>() + remote.len() as u64
     }
 
     async fn query_schema(
@@ -466,14 +466,14 @@ impl DataSource for FanOut {
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ScanStream>> {
-        let read = async |ShardRouting { mut local, remote: away }, selector: &ReplicaSelector| {
+        let read = async |ShardRouting { mut local, remote }, selector: &ReplicaSelector| {
             self.prune_cores(&mut local, &request.measurement, request.series.as_ref());
             let local =
                 local.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));
             let local = local.collect();
-            match away.is_empty() {
+            match remote.is_empty() {
                 true => self.cores.scan(local, true).await,
-                false => Box::pin(self.scan_cluster(local, away, request, selector)).await,
+                false => Box::pin(self.scan_cluster(local, remote, request, selector)).await,
             }
         };
         Ok(self.read_from_replicas(policy, request.time, read).await?)

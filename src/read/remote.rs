@@ -191,10 +191,11 @@ impl Peers {
         let mut responses = Vec::new();
         while !shards.is_empty() {
             let by_node = self.assign_replicas(std::mem::take(&mut shards), selector)?;
-            let batch = by_node
+            let requests = by_node
                 .iter()
                 .map(|(node, shards)| send(*node, shards.clone(), selector.staleness_of(*node)));
-            for (response, (node, batch)) in join_all(batch.collect()).await.into_iter().zip(by_node) {
+            for (response, (node, node_shards)) in join_all(requests.collect()).await.into_iter().zip(by_node)
+            {
                 match response {
                     Ok(response) => {
                         selector.record_response(node);
@@ -205,7 +206,7 @@ impl Peers {
                     Err(RemoteError::Stale) => selector.record_stale(node),
                     Err(RemoteError::Unavailable(reason)) => selector.record_failure(node, reason),
                 }
-                shards.extend(batch);
+                shards.extend(node_shards);
             }
         }
         Ok(responses)
@@ -245,8 +246,8 @@ impl Peers {
         let mut streams = Vec::new();
         for _ in 0..ROUNDS_MAX {
             let requests = lists.drain(..).map(|shards| {
-                let requests = ScanRequest { shards, ..(*request).clone() };
-                let rpc = RemoteScanRequest { is_long, staleness_max, request: requests };
+                let core_request = ScanRequest { shards, ..(*request).clone() };
+                let rpc = RemoteScanRequest { is_long, staleness_max, request: core_request };
                 self.begin_scan(node, time, rpc, Rc::clone(&request))
             });
             for started in join_all(requests.collect()).await {
@@ -376,9 +377,9 @@ async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<V
         let ReadMessage::Part { mut bytes, is_last } = next_message(stream).await? else {
             return Err(RemoteError::Unavailable("unexpected response type".to_owned()));
         };
-        let wanted = (all.len() + bytes.len()) as u64;
-        if wanted > bytes_max {
-            return Err(RemoteError::Fatal(Error::Budget { requested: wanted, max: bytes_max }));
+        let requested = (all.len() + bytes.len()) as u64;
+        if requested > bytes_max {
+            return Err(RemoteError::Fatal(Error::Budget { requested, max: bytes_max }));
         }
         match all.is_empty() {
             true => all = bytes,

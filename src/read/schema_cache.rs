@@ -194,7 +194,7 @@ mod tests {
         insert_series(&mut cache, "m", 1);
         assert!(cache.get(&cache_key("m"), 1).is_some());
         assert!(cache.get(&cache_key("m"), 2).is_none() && cache.get(&cache_key("other"), 1).is_none());
-        let (schema_version, _) = cache.get_unchecked(&cache_key("m")).expect("the entry is still cached");
+        let (schema_version, _) = cache.get_unchecked(&cache_key("m")).expect("the entry was evicted");
         assert_eq!(schema_version, 1);
         let other_node_key = SchemaCacheKey { node: NodeId(2), ..cache_key("m") };
         assert!(cache.get_unchecked(&other_node_key).is_none(), "entries are per node");

@@ -37,8 +37,8 @@ use crate::cores::GapClocks;
 /// Interval between repair rounds while any gap exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long this node's status still includes a gap after the affected node has acknowledged it. Peers may
-/// have last polled that node before it knew about the gap.
+/// How long this node's status still includes a gap after the affected node has acknowledged it. The delay is
+/// needed because peers may have last polled that node before it knew about the gap.
 const REPORTED_GRACE_NS: u64 = 2_500_000_000;
 
 /// Delay before a failed fetch is retried.
@@ -73,9 +73,9 @@ impl BinaryCodec for GapSet {
     }
 
     fn take(bytes: &mut &[u8]) -> std::result::Result<Self, Malformed> {
-        let (others, local): (Vec<(NodeId, Gap)>, Vec<LocalGap>) = BinaryCodec::take(bytes)?;
+        let (unreported, local): (Vec<(NodeId, Gap)>, Vec<LocalGap>) = BinaryCodec::take(bytes)?;
         Ok(Self {
-            unreported: others.into_iter().map(|(node, gap)| ((node, gap.shard), gap)).collect(),
+            unreported: unreported.into_iter().map(|(node, gap)| ((node, gap.shard), gap)).collect(),
             local: local.into_iter().map(|local| (local.gap.shard, local)).collect(),
         })
     }
@@ -221,8 +221,8 @@ impl<D: Disk> HintQueues<D> {
         let (inner, mut clocks) = (&*self.0, GapClocks::default());
         let (recorded, now_ns) = (inner.gaps.recorded.borrow(), inner.context.runtime.monotonic_ns());
         inner.gaps.recently_reported.borrow_mut().retain(|(.., until_ns)| *until_ns > now_ns);
-        let others = recorded.unreported.iter().map(|((node, _), gap)| (*node, gap.since));
-        for (node, since) in others
+        let unreported = recorded.unreported.iter().map(|((node, _), gap)| (*node, gap.since));
+        for (node, since) in unreported
             .chain(inner.gaps.recently_reported.borrow().iter().map(|reported| (reported.0, reported.1)))
         {
             clocks.record_gap(node, since);

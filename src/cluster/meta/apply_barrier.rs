@@ -17,7 +17,7 @@ use tidemark_engine::task::join::join_all;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
 
-/// A healthy node needs only two disk writes to apply a command.
+/// Short, because a healthy node needs only two disk writes to apply a command.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for peers to apply metadata commands.

@@ -25,8 +25,8 @@ use crate::cores::Cores;
 /// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
 const DIR: &str = "ceiling";
 
-/// The ceiling is set `CEILING_LEAD_NS` ahead of the clock when the clock is within `CEILING_MARGIN_NS` of
-/// it.
+/// When the clock comes within `CEILING_MARGIN_NS` of the ceiling, the ceiling is moved to `CEILING_LEAD_NS`
+/// ahead of the clock.
 const CEILING_LEAD_NS: u64 = 30_000_000_000;
 const CEILING_MARGIN_NS: u64 = 10_000_000_000;
 
@@ -153,11 +153,11 @@ mod tests {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
             for ceiling in 1..=600 {
-                save(&disk, &mut journal, ceiling).await.expect("saved");
+                save(&disk, &mut journal, ceiling).await.expect("failed to save the ceiling");
                 assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
             }
             assert!(disk.changes() < 650, "{} changes", disk.changes());
-            assert_eq!(open(&disk.crash()).await.expect("opens").1, 600);
+            assert_eq!(open(&disk.crash()).await.expect("failed to open the journal").1, 600);
         });
     }
 }

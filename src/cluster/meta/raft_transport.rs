@@ -124,7 +124,8 @@ pub struct MetaService {
     runtime: Runtime,
     /// This node's current RPC address.
     address: String,
-    /// Old and new addresses of nodes whose address change may not be committed yet, for lack of a leader.
+    /// Old and new addresses of nodes whose address change may not be committed yet because there is no
+    /// leader.
     address_changes: RefCell<BTreeMap<NodeId, (String, String)>>,
     /// Set once the clock is initialized.
     cores: OnceCell<Cores>,

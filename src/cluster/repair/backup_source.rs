@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Long, because the owner verifies the entire file before it imports it.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One step of an import into a replica. `name` is the sender's ID for the file.
+/// One step of an import into a replica. `name` is the ID that the sender assigned to the file.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ImportRequest {
     Fields(Vec<FieldDefinition>),
@@ -116,8 +116,8 @@ pub async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoi
     BackupPoint { clock: 0, unreachable }
 }
 
-/// Makes a replica that has all writes below `clock` flush the shard to files. Returns that node and the
-/// manifest of the files.
+/// Makes a replica that has all writes below the backup's HLC timestamp flush the shard to files. Returns
+/// that node and the manifest of the files.
 pub async fn list(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,

@@ -26,7 +26,7 @@
 //!                                                       or 2 with the value count and the checksum
 //! ```
 //!
-//! [`Store::import_replica`]: tidemark_engine::store::Store::take_copy
+//! [`Store::import_replica`]: tidemark_engine::store::Store::import_replica
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -420,10 +420,15 @@ impl SourceReplica<'_> {
         let to_message = |error: tidemark_engine::Error| error.to_string();
         let free_space = self.cores.file(self.core, FileRequest::FreeSpace).await.map_err(to_message)?;
         // Use at most half of the free space, to leave the rest for client writes.
-        if decode_exact::<u64>(&free_space)
-            .is_ok_and(|free| free / 2 < decoded.files.iter().map(|file| file.bytes).sum())
+        let needed: u64 = decoded.files.iter().map(|file| file.bytes).sum();
+        if let Ok(free) = decode_exact::<u64>(&free_space)
+            && free / 2 < needed
         {
-            return Err("not enough disk space: the copy needs more than half of the free space".to_owned());
+            return Err(format!(
+                "not enough disk space to copy shard {}: it needs {needed} bytes, more than half of the \
+                 {free} bytes free",
+                shard.shard
+            ));
         }
         let runtime = self.cores.runtime();
         let (started_ns, is_reachable) =

@@ -44,8 +44,8 @@ pub async fn assign_types(
         }
         let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
         let others = others.filter(|node| nodes.state(*node) != NodeState::Unreachable);
-        let known = others.map(|node| fetch_known_fields(nodes, node, group, &fields)).collect();
-        for known in join_all(known).await.into_iter().flatten() {
+        let requests = others.map(|node| fetch_known_fields(nodes, node, group, &fields)).collect();
+        for known in join_all(requests).await.into_iter().flatten() {
             let is_same_field = |field: &&mut FieldDefinition| {
                 (&field.measurement, &field.field) == (&known.measurement, &known.field)
             };
@@ -57,7 +57,7 @@ pub async fn assign_types(
     cores.register_fields(group, fields).await.map_err(|error| error.to_string())
 }
 
-/// Returns true if a running delete frees the field types of one of these measurements. Until it finishes,
+/// Returns true if a running delete resets the field types of one of these measurements. Until it finishes,
 /// only some nodes have dropped the old types, so an assignment could restore them.
 fn is_being_freed(meta: &ClusterMeta, group: ShardGroupId, fields: &Fields) -> bool {
     let running = meta.pending_deletes.iter().filter(|delete| !delete.is_acknowledged);

@@ -54,6 +54,7 @@ impl LocalGap {
         self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, clock)| *clock)
     }
 
+    /// Returns the HLC timestamp from which row versions must be retained to repair this gap.
     pub fn versions_from(&self) -> u64 {
         self.progress
             .iter()

@@ -136,7 +136,11 @@ pub fn decode_write_results(
     batches: usize,
 ) -> Result<Vec<ReplicaWriteResult>, Malformed> {
     let results = (0..batches).map(|_| ReplicaWriteResult::take(&mut response)).collect::<Result<_, _>>()?;
-    if response.is_empty() { Ok(results) } else { Err(Malformed("more results than batches")) }
+    if response.is_empty() {
+        Ok(results)
+    } else {
+        Err(Malformed("replica write response has trailing bytes after the last batch result"))
+    }
 }
 
 /// Converts the outcome of a write RPC to one result per batch, or to an error message.

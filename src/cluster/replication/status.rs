@@ -18,6 +18,7 @@ pub struct ReplicationStatus {
     /// The node's metadata index. An unfinished delete that is no longer in `pending` is recorded in the
     /// metadata at this index.
     pub index: u64,
+    /// The node's current HLC timestamp.
     pub clock: u64,
     /// The persisted HLC upper bound. No watermark may pass it, because the node may assign versions from
     /// here after a restart.
@@ -36,6 +37,7 @@ pub struct ReplicationStatus {
     pub gaps: GapClocks,
     /// The node has received every write below this timestamp that peers push to it, directly or as hints.
     pub received_until: u64,
+    /// Whether the node is under heavy ingest.
     pub is_busy: bool,
 }
 
@@ -75,8 +77,9 @@ pub async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
     local_status_and_woken_nodes(cores).await.map(|(status, _)| status)
 }
 
-/// Returns this node's status and the dormant nodes from which new writes have arrived. Such a node may have
-/// restarted and stopped again between two polls.
+/// Returns this node's status and the dormant nodes from which new writes have arrived. A dormant node is an
+/// unreachable node whose writes have all been re-replicated. It may have restarted and stopped again between
+/// two polls.
 pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(ReplicationStatus, Vec<NodeId>)> {
     let mut total: Option<PendingReplication> = None;
     for pending in join_all((0..cores.count()).map(|core| cores.pending_replication(core)).collect()).await {
@@ -86,9 +89,9 @@ pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(Repli
             None => pending,
         });
     }
-    let PendingReplication { clock, settled, oldest_pending: owed, received: taken, gaps, is_busy } = total?;
+    let PendingReplication { clock, settled, oldest_pending, received, gaps, is_busy } = total?;
     let progress = cores.cluster_progress();
-    let woken = || progress.dormant.iter().filter(|(node, since)| taken.get(node) >= Some(since));
+    let woken = || progress.dormant.iter().filter(|(node, since)| received.get(node) >= Some(since));
     let status = ReplicationStatus {
         incarnation: cores.started(),
         index: cores.view().current().index,
@@ -96,7 +99,7 @@ pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(Repli
         ceiling: cores.hlc_upper_bound(),
         replicated_until: settled,
         others_replicated_until: woken().map(|(_, since)| *since).fold(progress.settled, u64::min),
-        pending: owed.into_iter().collect(),
+        pending: oldest_pending.into_iter().collect(),
         lagging: progress.oldest_missing.iter().map(|(node, _)| *node).collect(),
         gaps,
         received_until: progress.arrived,

@@ -65,13 +65,8 @@ impl Peer {
                 idle_since_ms,
             })
         };
-        let (replies, unreachable_since_ns) = Default::default();
-        Self {
-            low_latency: link(Lane::LowLatency),
-            bulk: link(Lane::Bulk),
-            latency: replies,
-            unreachable_since_ns,
-        }
+        let (latency, unreachable_since_ns) = Default::default();
+        Self { low_latency: link(Lane::LowLatency), bulk: link(Lane::Bulk), latency, unreachable_since_ns }
     }
 
     /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
@@ -80,8 +75,8 @@ impl Peer {
         self.bulk.set_state(State::Idle);
     }
 
-    /// Returns the connection for `method`. Large responses use their own, so that they do not delay write
-    /// acknowledgments.
+    /// Returns the connection for `method`. Methods with large responses use the bulk connection, so that
+    /// they do not delay write acknowledgments.
     pub fn link(&self, method: RpcMethod) -> &Rc<Link> {
         if method.priority() == Priority::Query { &self.bulk } else { &self.low_latency }
     }
@@ -311,7 +306,7 @@ impl Link {
 
     fn log_failure(&self, reason: &str) {
         if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
-            tracing::info!(node = self.node.0, reason = reason, "no connection to a node");
+            tracing::info!(node = self.node.0, reason = reason, "connection to a peer node failed");
         }
     }
 

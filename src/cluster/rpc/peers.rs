@@ -96,12 +96,12 @@ impl Inner {
         request: OutboundRequest,
         timeout: Duration,
     ) -> Result<PendingResponse, RpcError> {
-        let OutboundRequest { body, is_unary, timeout_ms: time_ms } = request;
+        let OutboundRequest { body, is_unary, timeout_ms } = request;
         let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
         let timed_out = || Err(format!("no connection within {timeout:?}"));
         let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
         let is_urgent = method.priority() == Priority::Control;
-        let request = Request { call: method.number(), is_urgent, body, timeout_ms: time_ms };
+        let request = Request { call: method.number(), is_urgent, body, timeout_ms };
         Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)
     }
 }

@@ -138,20 +138,20 @@ impl Server {
 
     /// Spawns the handler for a request.
     fn dispatch(&self, from: NodeId, request: Request) {
-        let Request { call, body, responder: answer, memory } = request;
-        let Some(call) = RpcMethod::from_number(call) else {
-            return answer.sender().reject_unsupported();
+        let Request { call: method_number, body, responder, memory } = request;
+        let Some(method) = RpcMethod::from_number(method_number) else {
+            return responder.sender().reject_unsupported();
         };
-        let handler = self.service.serve(from, call, body, Box::new(StreamResponder(answer.sender())));
+        let handler = self.service.serve(from, method, body, Box::new(StreamResponder(responder.sender())));
         let runtime = self.handshaker.runtime.clone();
-        self.handshaker.runtime.spawn(call.priority(), async move {
+        self.handshaker.runtime.spawn(method.priority(), async move {
             let handler = async {
                 handler.await;
                 true
             };
-            let is_complete = match call.is_read_only() {
+            let is_complete = match method.is_read_only() {
                 true => {
-                    let canceled = answer.canceled();
+                    let canceled = responder.canceled();
                     or(handler, async {
                         canceled.await;
                         false
@@ -161,10 +161,10 @@ impl Server {
                 false => handler.await,
             };
             if is_complete {
-                answer.end();
+                responder.end();
             }
             drop(memory);
-            if call.priority() == Priority::Query {
+            if method.priority() == Priority::Query {
                 runtime.mark_idle();
             }
         });

@@ -336,8 +336,8 @@ impl WatermarkTracker {
         stopped.map(|(node, member)| (*node, member.replicated_until)).collect()
     }
 
-    /// Records that `count` batches from `node` were re-replicated. `clock` must have been read before the
-    /// search for those batches began.
+    /// Records that `count` batches from `node` were re-replicated. The HLC timestamp must have been read
+    /// before the search for those batches began.
     fn record_re_replication(
         &mut self,
         node: NodeId,
@@ -357,6 +357,7 @@ impl WatermarkTracker {
         member.is_dormant = !is_reachable && count == 0;
     }
 
+    /// Resumes re-replication checks for a dormant node from which new writes have arrived.
     fn wake(&mut self, node: NodeId, now_ns: u64) {
         if let Some(member) = self.members.get_mut(&node) {
             (member.is_dormant, member.next_check_ns) = (false, now_ns + ABSENT_NS);
@@ -413,9 +414,9 @@ impl WatermarkTracker {
             }
         }
         let recovered = self.members.iter().filter(|(_, member)| member.recovered_ns.is_some());
-        let mut returning: Vec<NodeId> = recovered.map(|(node, _)| *node).collect();
+        let mut recovering: Vec<NodeId> = recovered.map(|(node, _)| *node).collect();
         if !self.has_received_hints {
-            returning.push(self.local_node);
+            recovering.push(self.local_node);
         }
         let tracked =
             self.members.iter().filter(|(node, member)| **node != self.local_node || member.has_restarted);
@@ -434,7 +435,7 @@ impl WatermarkTracker {
         ClusterProgress {
             watermark: self.watermark,
             behind,
-            recovering: returning,
+            recovering,
             oldest_missing: lagging,
             settled: replicated_until,
             dormant: dormant.iter().map(|(node, member)| (**node, member.replicated_until)).collect(),

@@ -19,11 +19,11 @@ fn cluster_meta(index: u64) -> ClusterMeta {
     ClusterMeta { index, nodes: (1..=3).map(node).collect(), ..ClusterMeta::default() }
 }
 
-/// Builds a status at second `at`. `pending` lists each target node and the second of its oldest pending
+/// Builds a status at the given second. `pending` lists each target node and the second of its oldest pending
 /// write.
-fn status(at: u64, pending: &[(u64, u64)]) -> ReplicationStatus {
+fn status(second: u64, pending: &[(u64, u64)]) -> ReplicationStatus {
     let pending = pending.iter().map(|(node, since)| (NodeId(*node), since * SECOND)).collect();
-    let clock = at * SECOND;
+    let clock = second * SECOND;
     ReplicationStatus {
         incarnation: 50 * SECOND,
         index: 5,
@@ -58,21 +58,21 @@ impl Case {
         })
     }
 
-    fn receive(&mut self, at: u64, statuses: &[(u64, &[(u64, u64)])]) {
+    fn receive(&mut self, second: u64, statuses: &[(u64, &[(u64, u64)])]) {
         statuses.iter().for_each(|(from, pending)| {
-            self.0.record_status(NodeId(*from), status(at, pending), at * SECOND)
+            self.0.record_status(NodeId(*from), status(second, pending), second * SECOND)
         });
     }
 
     /// Returns the watermark in seconds and the nodes that are behind.
-    fn at(&mut self, at: u64, unreachable: &[u64]) -> (u64, Vec<u64>) {
+    fn progress_at(&mut self, second: u64, unreachable: &[u64]) -> (u64, Vec<u64>) {
         let progress =
-            self.0.compute_progress(&cluster_meta(5), at * SECOND, |node| !unreachable.contains(&node.0));
+            self.0.compute_progress(&cluster_meta(5), second * SECOND, |node| !unreachable.contains(&node.0));
         (progress.watermark / SECOND, progress.behind.into_iter().map(|node| node.0).collect())
     }
 
-    fn to_re_replicate(&mut self, at: u64, unreachable: &[u64]) -> Vec<(u64, u64)> {
-        let nodes = self.0.nodes_to_re_replicate(at * SECOND, |node| !unreachable.contains(&node.0));
+    fn to_re_replicate(&mut self, second: u64, unreachable: &[u64]) -> Vec<(u64, u64)> {
+        let nodes = self.0.nodes_to_re_replicate(second * SECOND, |node| !unreachable.contains(&node.0));
         nodes.into_iter().map(|(node, since)| (node.0, since / SECOND)).collect()
     }
 }
@@ -81,15 +81,15 @@ impl Case {
 fn starting_node_is_behind_until_all_peers_report_no_backlog() {
     let mut case = Case::new();
     case.receive(101, &[(1, &[]), (2, &[(1, 99)])]);
-    assert_eq!(case.at(101, &[]), (0, vec![1]), "node 3 has not reported");
+    assert_eq!(case.progress_at(101, &[]), (0, vec![1]), "node 3 has not reported");
     case.receive(102, &[(1, &[]), (2, &[(1, 99)]), (3, &[])]);
-    assert_eq!(case.at(102, &[]), (99, vec![1]), "node 2 has hints for this node");
+    assert_eq!(case.progress_at(102, &[]), (99, vec![1]), "node 2 has hints for this node");
     case.receive(103, &[(1, &[]), (2, &[(1, 103)]), (3, &[])]);
-    assert_eq!(case.at(103, &[]), (103, vec![]), "a write that was just sent is not lag");
+    assert_eq!(case.progress_at(103, &[]), (103, vec![]), "a write that was just sent is not lag");
     let mut without_third = Case::new();
     without_third.receive(101, &[(1, &[]), (2, &[])]);
-    assert_eq!(without_third.at(101, &[3]).1, [1], "node 3 may still respond");
-    assert_eq!(without_third.at(104, &[3]), (0, vec![]), "node 3 is down and may hold hints");
+    assert_eq!(without_third.progress_at(101, &[3]).1, [1], "node 3 may still respond");
+    assert_eq!(without_third.progress_at(104, &[3]), (0, vec![]), "node 3 is down and may hold hints");
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn node_with_its_hints_ranks_above_one_still_waiting() {
 fn node_is_behind_when_backlog_exceeds_threshold() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[(3, 109)]), (3, &[])]);
-    assert_eq!(case.at(110, &[]), (109, vec![]), "this node may have to supply the write");
+    assert_eq!(case.progress_at(110, &[]), (109, vec![]), "this node may have to supply the write");
     case.receive(112, &[(1, &[]), (2, &[(3, 109), (1, 108)]), (3, &[])]);
-    assert_eq!(case.at(112, &[]), (109, vec![3, 1]), "the watermark never decreases");
+    assert_eq!(case.progress_at(112, &[]), (109, vec![3, 1]), "the watermark never decreases");
     // A node that cannot reach node 2 learns from node 3 that it is lagging.
     let mut partitioned = Case::new();
     partitioned.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
@@ -125,7 +125,7 @@ fn node_is_behind_when_backlog_exceeds_threshold() {
         ReplicationStatus { lagging: vec![NodeId(1)], ..status(112, &[]) },
         112 * SECOND,
     );
-    assert_eq!(partitioned.at(112, &[2]).1, [1]);
+    assert_eq!(partitioned.progress_at(112, &[2]).1, [1]);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn unreachable_node_holds_watermark_until_removed() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.receive(130, &[(1, &[]), (2, &[])]);
-    assert_eq!(case.at(130, &[3]), (110, vec![]));
+    assert_eq!(case.progress_at(130, &[3]), (110, vec![]));
     let mut without_third = cluster_meta(5);
     without_third.nodes.pop();
     assert_eq!(case.0.compute_progress(&without_third, 130 * SECOND, |_| true).watermark, 130 * SECOND);
@@ -143,7 +143,7 @@ fn unreachable_node_holds_watermark_until_removed() {
 fn gap_holds_back_watermark() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
-    case.at(110, &[]);
+    case.progress_at(110, &[]);
     let (since, versions_from) = (vec![(NodeId(3), 112 * SECOND)], Some(112 * SECOND));
     let gaps = GapClocks { since, versions_from };
     case.receive(120, &[(1, &[]), (3, &[])]);
@@ -164,7 +164,7 @@ fn watermark_never_passes_a_clock_ceiling() {
         ReplicationStatus { ceiling: 105 * SECOND, ..status(110, &[]) },
         110 * SECOND,
     );
-    assert_eq!(case.at(110, &[]), (105, vec![]));
+    assert_eq!(case.progress_at(110, &[]), (105, vec![]));
 }
 
 #[test]
@@ -186,14 +186,14 @@ fn stale_metadata_holds_back_watermark() {
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     let progress = case.0.compute_progress(&cluster_meta(4), 110 * SECOND, |_| true);
     assert_eq!((progress.watermark, progress.behind), (0, vec![NodeId(1)]));
-    assert_eq!(case.at(110, &[]), (110, vec![]));
+    assert_eq!(case.progress_at(110, &[]), (110, vec![]));
 }
 
 #[test]
 fn writes_of_stopped_node_are_re_replicated_once() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
-    case.at(110, &[]);
+    case.progress_at(110, &[]);
     assert_eq!(case.to_re_replicate(112, &[3]), [], "node 3 may recover shortly");
     assert_eq!(case.to_re_replicate(113, &[3]), [(3, 110)]);
     case.0.record_re_replication(NodeId(3), 2, 113 * SECOND, 113 * SECOND, false);

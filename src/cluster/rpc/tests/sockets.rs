@@ -57,7 +57,11 @@ async fn run_client(runtime: Runtime, address: SocketAddr) -> (Vec<Duration>, us
     let large = vec![7; 20 << 20];
     let started = Instant::now();
     let response = peers.call(NodeId(2), RpcMethod::Write, large.clone(), TIMEOUT).await;
-    assert!(response.is_ok_and(|response| response == large), "after {:?}", started.elapsed());
+    assert!(
+        response.is_ok_and(|response| response == large),
+        "large echo request failed after {:?}",
+        started.elapsed()
+    );
     println!("round trip of {} bytes took {:?}", large.len(), started.elapsed());
     let scanned = Rc::new(Cell::new(0));
     for _ in 0..4 {
@@ -94,5 +98,5 @@ fn writes_complete_while_scans_saturate_bulk_connection() {
     serving.join().unwrap();
     let [p50, p99] = [WRITES / 2, WRITES * 99 / 100].map(|at| latencies[at]);
     println!("write latency: p50 {p50:?}, p99 {p99:?}, with {} MB of concurrent scans", scanned / 1_000_000);
-    assert!(scanned > 1_000_000, "{scanned} bytes of scans");
+    assert!(scanned > 1_000_000, "scans transferred only {scanned} bytes");
 }
