@@ -174,7 +174,7 @@ fn sparse_rows(writer: u64, number: u64, random: &mut Random) -> String {
         let first = random.below(SPARSE_FIELDS);
         let fields: Vec<String> = (first..first + width).map(|field| format!("f{field}={row}i")).collect();
         let time = SHAPE.start_ns + number * 1_000 + row % (1 + random.below(rows));
-        text.push_str(&format!("odd,writer={writer} {} {time}\n", fields.join(",")));
+        text.push_str(&format!("sparse,writer={writer} {} {time}\n", fields.join(",")));
     }
     text
 }
@@ -220,7 +220,7 @@ impl Incarnation {
             return Err(format!("request failed on a healthy disk: {failure}"));
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
-        self.check_data(&node, "after the load").await?;
+        self.check_data(&node, "after the workload").await?;
         node.check_pools().await?;
         let outcome = match self.end {
             Ending::DiskFull => self.check_full_disk_recovery(&node, &mut random).await?,
@@ -291,7 +291,7 @@ impl Incarnation {
                 let _ = poll_at_most(query, random.below(10 * POLLS_MAX)).await;
                 // Run this rarely, because the wide schema produces many cells.
                 if random.below(40) == 0 {
-                    let _ = node.query(0, "SELECT * FROM odd").await;
+                    let _ = node.query(0, "SELECT * FROM sparse").await;
                 }
                 runtime.sleep(Duration::from_millis(70)).await;
             }

@@ -16,16 +16,16 @@ fn delete_immediately_after_restart_is_applied() {
         let sim = simulation.clone();
         simulation.block_on(async move {
             let disk = SimDisk::new(seed);
-            let previous = Node::start(&sim, &disk, CORES).await.expect("starts");
-            previous.query(0, "CREATE DATABASE db").await.expect("created");
-            previous.write(0, "m v=1i 1").await.expect("written");
-            previous.close().await.expect("closed");
+            let previous = Node::start(&sim, &disk, CORES).await.expect("failed to start the node");
+            previous.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+            previous.write(0, "m v=1i 1").await.expect("write failed");
+            previous.close().await.expect("failed to close the node");
 
-            let node = Node::start(&sim, &disk, CORES).await.expect("starts again");
+            let node = Node::start(&sim, &disk, CORES).await.expect("failed to restart the node");
             let core = seed as usize % CORES;
-            node.query(core, "DELETE FROM m").await.expect("deleted");
-            let remaining = node.query(core, "SELECT v FROM m").await.expect("query succeeds");
-            assert_eq!(remaining.series.len(), 0, "seed {seed}: the delete was acknowledged");
+            node.query(core, "DELETE FROM m").await.expect("delete failed");
+            let remaining = node.query(core, "SELECT v FROM m").await.expect("query failed");
+            assert_eq!(remaining.series.len(), 0, "seed {seed}: rows remain after an acknowledged delete");
         });
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of fields with values of several types, and of when deletes free a field's type.
+//! Tests of fields with values of several types, and of when a delete allows a field to be written with a
+//! different type.
 
 use std::time::Duration;
 
@@ -48,10 +49,16 @@ async fn write_checked(node: &Node, time: i64, value: Value) {
     let mut batch = builder.finish(clock, writer);
     batch.set_checked();
     let data = cores.view().current();
-    let group = data.retention_policy("db", "").and_then(|policy| policy.group_at(time)).expect("a group");
+    let group = data
+        .retention_policy("db", "")
+        .and_then(|policy| policy.group_at(time))
+        .expect("no shard group for the timestamp");
     let shard = group.shard_for(key.hash());
     let write = ShardWrite { shard: shard.id, group: group.id, batch };
-    cores.write(cores.core_of(shard).expect("an owner"), vec![write]).await.expect("written");
+    cores
+        .write(cores.core_of(shard).expect("shard owner not found"), vec![write])
+        .await
+        .expect("write failed");
 }
 
 /// Returns whether the node accepts a line. Panics on any error other than a type conflict.
@@ -66,9 +73,9 @@ fn mixed_type_field_is_read_by_type_precedence() {
     let sim = simulation.clone();
     simulation.block_on(async move {
         let disk = SimDisk::new(1);
-        let mut node = Node::start(&sim, &disk, CORES).await.expect("starts");
-        node.query(0, "CREATE DATABASE db").await.expect("created");
-        node.write(0, "m v=1i 1\nm v=2i 2\nm v=9i 3\nm v=5i 5").await.expect("written");
+        let mut node = Node::start(&sim, &disk, CORES).await.expect("failed to start the node");
+        node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+        node.write(0, "m v=1i 1\nm v=2i 2\nm v=9i 3\nm v=5i 5").await.expect("write failed");
         write_checked(&node, 3, Value::String(b"three".to_vec())).await;
         write_checked(&node, 4, Value::Float(4.5)).await;
         write_checked(&node, 6, Value::Boolean(true)).await;
@@ -88,8 +95,8 @@ fn mixed_type_field_is_read_by_type_precedence() {
             ] {
                 assert_eq!(cells(&node, statement).await, expected, "{statement}, from the {source}");
             }
-            node.close().await.expect("closed");
-            node = Node::start(&sim, &disk, CORES).await.expect("starts again");
+            node.close().await.expect("failed to close the node");
+            node = Node::start(&sim, &disk, CORES).await.expect("failed to restart the node");
         }
     });
 }
@@ -98,10 +105,10 @@ fn mixed_type_field_is_read_by_type_precedence() {
 fn write_racing_a_drop_leaves_no_orphaned_field_type() {
     simulate_cluster(async |world| {
         for at in 0..NODES {
-            world.start(at, 1).await.expect("starts");
+            world.start(at, 1).await.expect("failed to start the node");
         }
         let (first, last, runtime) = (node(&world, 0), node(&world, NODES - 1), world.simulation.runtime());
-        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         for round in 0..30 {
             let (old, drop) = (format!("m{round} v=1i 1"), format!("DROP MEASUREMENT m{round}"));
             assert!(accepts(&last, 0, &old).await);
@@ -109,7 +116,7 @@ fn write_racing_a_drop_leaves_no_orphaned_field_type() {
                 runtime.sleep(Duration::from_micros(10 * round * round)).await;
                 accepts(&last, 0, &old).await
             };
-            zip(first.query(0, &drop), overlapping).await.0.expect("dropped");
+            zip(first.query(0, &drop), overlapping).await.0.expect("DROP failed");
             let is_accepted = accepts(&first, 0, &format!("m{round} v=3.5 2")).await;
             let stored = cells(&last, &format!("SELECT v FROM m{round}")).await;
             // The new type may be rejected only if a value of the old type still exists.
@@ -118,7 +125,7 @@ fn write_racing_a_drop_leaves_no_orphaned_field_type() {
     });
 }
 
-/// Statements, and whether they free the type of `m.v` in the first and in the second week.
+/// Delete statements, and whether `m.v` accepts a new type afterward in the first and in the second week.
 const DELETES: [(&str, [bool; 2]); 9] = [
     ("DELETE FROM m", [true, true]),
     ("DROP SERIES FROM /m/", [true, true]),
@@ -131,7 +138,8 @@ const DELETES: [(&str, [bool; 2]); 9] = [
     ("DELETE FROM m WHERE time < 2; DELETE FROM m WHERE time > 2", [true, true]),
 ];
 
-/// Floats, which would hide strings from a query if their type were still listed.
+/// Returns float points. If the float type stayed in the schema after the delete, it would take precedence
+/// and hide later strings.
 fn floats() -> String {
     format!("m,host=a v=1 1\nm,host=a v=2 3\nm,host=b v=3 4\nm,host=a v=4 {WEEK}")
 }
@@ -157,15 +165,15 @@ fn field_type_is_freed_with_the_last_series() {
                 let restart = async |node: Node| match restarts {
                     false => node,
                     true => {
-                        node.close().await.expect("closed");
-                        Node::start(&sim, &disk, CORES).await.expect("starts again")
+                        node.close().await.expect("failed to close the node");
+                        Node::start(&sim, &disk, CORES).await.expect("failed to restart the node")
                     }
                 };
-                let node = Node::start(&sim, &disk, CORES).await.expect("starts");
-                node.query(0, "CREATE DATABASE db").await.expect("created");
-                node.write(0, &floats()).await.expect("written");
+                let node = Node::start(&sim, &disk, CORES).await.expect("failed to start the node");
+                node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+                node.write(0, &floats()).await.expect("write failed");
                 let node = restart(node).await;
-                node.query(1, statement).await.expect("deleted");
+                node.query(1, statement).await.expect("delete failed");
                 check_freed(&restart(node).await, 2, statement, freed).await;
             });
         }
@@ -176,17 +184,17 @@ fn field_type_is_freed_with_the_last_series() {
 fn field_type_is_freed_on_every_node() {
     simulate_cluster(async |world| {
         for at in 0..NODES {
-            world.start(at, 1).await.expect("starts");
+            world.start(at, 1).await.expect("failed to start the node");
         }
         for (statement, freed) in DELETES {
             let create = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 1";
-            node(&world, 0).query(0, create).await.expect("created");
+            node(&world, 0).query(0, create).await.expect("failed to create the database");
             for at in 0..NODES {
                 assert!(accepts(&node(&world, at), 0, &floats()).await);
             }
-            // Clocks order the delete after the writes, and they agree only to within a few milliseconds.
+            // Wait out clock skew, so that the delete gets a later version than the writes.
             world.simulation.runtime().sleep(Duration::from_millis(100)).await;
-            node(&world, 1).query(0, statement).await.expect("deleted");
+            node(&world, 1).query(0, statement).await.expect("delete failed");
             for at in 0..NODES {
                 check_freed(&node(&world, at), 0, statement, freed).await;
             }
@@ -197,34 +205,34 @@ fn field_type_is_freed_on_every_node() {
 #[test]
 fn non_owner_frees_field_types_of_a_dropped_measurement() {
     simulate_cluster(async |world| {
-        world.start(0, 1).await.expect("starts");
+        world.start(0, 1).await.expect("failed to start the node");
         let owner = node(&world, 0);
-        owner.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
+        owner.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("failed to create the database");
         assert!(accepts(&owner, 0, "m v=1i 1").await);
-        world.start(1, 1).await.expect("joins");
+        world.start(1, 1).await.expect("failed to join the cluster");
         let other = node(&world, 1);
         assert!(accepts(&other, 0, "m v=2i 2").await);
-        owner.query(0, "DROP MEASUREMENT m").await.expect("dropped");
+        owner.query(0, "DROP MEASUREMENT m").await.expect("DROP failed");
         assert!(accepts(&other, 0, "m v=2.5 3").await);
         assert!(!accepts(&other, 0, "m v=7i 4").await);
     });
 }
 
-/// The hints that the node receives after the delete hold deleted rows of the old type.
+/// The hints that the node receives after the delete contain deleted rows of the old type.
 #[test]
 fn node_that_missed_a_delete_frees_the_type_on_restart() {
     simulate_cluster(async |world| {
         for at in 0..NODES {
-            world.start(at, 1).await.expect("starts");
+            world.start(at, 1).await.expect("failed to start the node");
         }
         let first = node(&world, 0);
-        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         assert!(accepts(&first, 0, "m v=1i 1").await);
         world.kill(2, false);
-        first.write_with_consistency(Consistency::Quorum, 0, "m v=2i 2").await.expect("written");
-        first.query(0, "DELETE FROM m").await.expect("deleted");
-        first.write_with_consistency(Consistency::Quorum, 0, "m v=3.5 3").await.expect("written");
-        world.start(2, 1).await.expect("starts again");
+        first.write_with_consistency(Consistency::Quorum, 0, "m v=2i 2").await.expect("write failed");
+        first.query(0, "DELETE FROM m").await.expect("delete failed");
+        first.write_with_consistency(Consistency::Quorum, 0, "m v=3.5 3").await.expect("write failed");
+        world.start(2, 1).await.expect("failed to restart the node");
         // Wait, in simulated time, for the hints to be delivered.
         world.simulation.runtime().sleep(Duration::from_secs(20)).await;
         assert!(accepts(&node(&world, 2), 0, "m v=4.5 4").await);

@@ -40,7 +40,9 @@ async fn crash_during_startup(simulation: &Simulation, disk: SimDisk, topology: 
         true
     };
     let startup = async {
-        Node::start_with_topology(&machine.runtime(), &disk, 1, topology).await.expect("starts");
+        Node::start_with_topology(&machine.runtime(), &disk, 1, topology)
+            .await
+            .expect("failed to start the node");
         false
     };
     let crashed = or(power_loss, startup).await;
@@ -59,7 +61,7 @@ fn crash_during_bootstrap_registers_the_node_once() {
         let Some(disk) = crash_during_startup(&simulation, disk, Topology::Standalone).await else {
             return false;
         };
-        let node = Node::start(&simulation, &disk, 1).await.expect("starts again");
+        let node = Node::start(&simulation, &disk, 1).await.expect("failed to restart the node");
         assert_eq!(ids(&node), (1, vec![1]));
         true
     });
@@ -77,7 +79,7 @@ fn crash_during_join_registers_the_node_once() {
         };
         let first = Node::start_with_topology(&runtime, &SimDisk::new(0), 1, topology(first_address))
             .await
-            .expect("starts");
+            .expect("failed to start the node");
         let Some(disk) = crash_during_startup(&simulation, disk, topology(second_address)).await else {
             return false;
         };
@@ -85,14 +87,17 @@ fn crash_during_join_registers_the_node_once() {
 
         let second = Node::start_with_topology(&runtime, &disk, 1, topology(second_address))
             .await
-            .expect("starts again");
+            .expect("failed to restart the node");
         runtime.sleep(Duration::from_secs(5)).await;
         assert_eq!([&first, &second].map(ids), [(1, vec![1, 2]), (2, vec![1, 2])]);
-        second.query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("created");
+        second
+            .query(0, "CREATE DATABASE db WITH REPLICATION 2")
+            .await
+            .expect("failed to create the database");
         second
             .write_with_consistency(Consistency::All, 0, "m v=1i 1")
             .await
-            .expect("both replicas accept the write");
+            .expect("failed to write to both replicas");
         true
     });
 }

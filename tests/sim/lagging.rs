@@ -29,8 +29,8 @@ fn write_observes_preceding_ddl_from_another_node() {
         simulate_cluster(async move |world| {
             start_stable_cluster(&world, 3).await;
             with_stalled_disk(&world, async {
-                node(&world, 0).query(0, statement).await.expect("committed");
-                node(&world, 2).write_with_consistency(One, 0, "m v=1i 1").await.expect("written");
+                node(&world, 0).query(0, statement).await.expect("DDL statement failed");
+                node(&world, 2).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
             })
             .await;
             assert_replicas_have_rows(&world, "v", 1).await;
@@ -43,20 +43,20 @@ fn lagging_node_rejects_writes_to_dropped_shards() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         let third = node(&world, 2);
-        third.write_with_consistency(All, 0, "m v=1i 1").await.expect("written");
+        third.write_with_consistency(All, 0, "m v=1i 1").await.expect("write failed");
         world.disk(2).pause();
-        node(&world, 0).query(0, RECREATE_DATABASE).await.expect("committed");
+        node(&world, 0).query(0, RECREATE_DATABASE).await.expect("DDL statement failed");
         let error = third
             .write_with_consistency(Quorum, 0, "m v=1i 2")
             .await
-            .expect_err("no replica stored the write");
+            .expect_err("the write succeeded although its shard was dropped");
         assert_eq!(
             (error.status(), error.to_string().as_str()),
             (503, "write failed: the shard was dropped")
         );
         world.disk(2).resume();
         third.cores().catch_up().await;
-        third.write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("written");
+        third.write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("write failed");
         assert_replicas_have_rows(&world, "v", 1).await;
     });
 }
@@ -67,7 +67,7 @@ fn ddl_skips_a_lagging_node_until_it_catches_up() {
         start_stable_cluster(&world, 3).await;
         let create_ms = async |name: &str| {
             let start_ns = world.simulation.now_ns();
-            node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("committed");
+            node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("DDL statement failed");
             (world.simulation.now_ns() - start_ns) / 1_000_000
         };
         world.disk(2).pause();
@@ -89,9 +89,9 @@ fn select_into_waits_for_live_replicas_only() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         let (first, into) = (node(&world, 0), "SELECT v AS w INTO m FROM m");
-        first.write_with_consistency(All, 0, "m w=1i 0").await.expect("registers the field type");
+        first.write_with_consistency(All, 0, "m w=1i 0").await.expect("failed to register the field type");
         with_stalled_disk(&world, async {
-            first.query(0, into).await.expect("written");
+            first.query(0, into).await.expect("write failed");
             wait_for_rows(&world, "w", ROWS, Duration::ZERO).await;
         })
         .await;
@@ -99,6 +99,6 @@ fn select_into_waits_for_live_replicas_only() {
         world.kill(2, false);
         let runtime = world.simulation.runtime();
         let result = runtime.timeout(Duration::from_secs(2), first.query(0, into)).await;
-        result.expect("finishes in time").expect("written");
+        result.expect("SELECT INTO timed out").expect("write failed");
     });
 }

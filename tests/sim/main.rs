@@ -50,7 +50,7 @@ fn node_survives_random_faults() {
     }
     println!("{count} seeds from {first}: {stats:?}");
     // Guard against a vacuous pass in which the workload is trivial or the faults never trigger.
-    assert!(count < 50 || stats.covers_all_faults(), "{stats:?}");
+    assert!(count < 50 || stats.covers_all_faults(), "some faults or events never occurred: {stats:?}");
 }
 
 /// Without determinism, failures cannot be replayed, and a seed that passes here may fail elsewhere.

@@ -173,8 +173,9 @@ fn config(hint_max_age: Option<Duration>) -> Rc<Config> {
         format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
     });
     let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
-    let effective = EffectiveConfig::from_text(&text, |_| None).expect("valid TOML");
-    Rc::new(effective.config().expect("valid configuration"))
+    let effective =
+        EffectiveConfig::from_text(&text, |_| None).expect("failed to parse the test configuration");
+    Rc::new(effective.config().expect("the test configuration is invalid"))
 }
 
 /// Returns a fingerprint of a disk's contents and operation counts.
@@ -183,7 +184,7 @@ pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
 }
 
 impl Node {
-    /// Starts a standalone node with `count` cores from the contents of `disk`.
+    /// Starts a standalone node with the given number of cores from the contents of `disk`.
     pub async fn start(simulation: &Simulation, disk: &SimDisk, count: usize) -> Result<Self, String> {
         Self::start_with_topology(&simulation.runtime(), disk, count, Topology::Standalone).await
     }
@@ -212,9 +213,9 @@ impl Node {
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
         let access = RpcAuth { secret, ..RpcAuth::default() };
         let parts = MeshEndpoint::create_all(count).into_iter().zip(checkpoints).zip(receivers).enumerate();
-        for (core, ((mesh_end, barrier), receiver)) in parts {
+        for (core, ((endpoint, barrier), receiver)) in parts {
             let setup = CoreSetup {
-                endpoint: mesh_end,
+                endpoint,
                 write_timeout: WRITE_TIMEOUT,
                 store: StoreSetup {
                     wal_id: core as u64,

@@ -17,7 +17,7 @@ const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 pub fn node(world: &World, at: usize) -> Rc<Node> {
-    world.running(at).expect("node is running").node
+    world.running(at).expect("node is not running").node
 }
 
 async fn wait(world: &World, seconds: u64) {
@@ -47,16 +47,21 @@ fn repeatedly_rejected_batch_is_hinted_once() {
         let first = node(&world, 0);
         let before = first.hints_queued();
         for _ in 0..10 {
-            let error =
-                first.write_with_consistency(All, 0, "m v=1i 1").await.expect_err("a replica is down");
+            let error = first
+                .write_with_consistency(All, 0, "m v=1i 1")
+                .await
+                .expect_err("the write succeeded although a replica is down");
             let text = "write failed: too few replicas responded for the consistency level";
             assert_eq!((error.status(), error.to_string().as_str()), (503, text));
             wait(&world, 1).await;
         }
         assert_eq!(first.hints_queued() - before, 1);
-        world.start(2, 1).await.expect("starts");
+        world.start(2, 1).await.expect("failed to start the node");
         assert_replicas_have_rows(&world, "v", ROWS + 1).await;
-        first.write_with_consistency(All, 0, "m v=1i 1").await.expect("all replicas are up");
+        first
+            .write_with_consistency(All, 0, "m v=1i 1")
+            .await
+            .expect("failed to write after all replicas recovered");
     });
 }
 
@@ -76,22 +81,22 @@ fn cluster_tolerates_a_full_disk_and_the_node_catches_up() {
             node(&world, full)
                 .write_with_consistency(Quorum, 0, &lines)
                 .await
-                .expect("the other replicas accept the write");
+                .expect("the other replicas did not accept the write");
             let other = node(&world, (full + 1) % NODES);
             for week in 0..4 {
                 let line = format!("m new=1i {}", week * WEEK);
                 other
                     .write_with_consistency(Quorum, 0, &line)
                     .await
-                    .expect("metadata changes succeed without the full node");
+                    .expect("a write that changes metadata failed while one disk was full");
             }
             wait(&world, 20).await;
             assert!(node(&world, full).write_errors().await[0].starts_with("disk full"));
-            let result = node(&world, full).query(0, "SELECT new FROM m").await.expect("query succeeds");
+            let result = node(&world, full).query(0, "SELECT new FROM m").await.expect("query failed");
             assert_eq!(result.messages.len(), 1, "expected a warning about stale metadata");
             world.disk(full).set_capacity(None);
             world.kill(full, true);
-            world.start(full, 1).await.expect("starts");
+            world.start(full, 1).await.expect("failed to start the node");
             assert_replicas_have_rows(&world, "v", ROWS + MANY).await;
             assert_replicas_have_rows(&world, "new", 4).await;
         });
@@ -108,9 +113,9 @@ fn writes_after_restart_with_a_slow_clock_are_not_stale() {
             world.kill(1, true);
             world.set_clock(1, -100_000);
             let restart = async {
-                world.start(1, 1).await.expect("starts");
+                world.start(1, 1).await.expect("failed to start the node");
                 assert!(node(&world, 1).cores().started() > before.0);
-                node(&world, 1).write_with_consistency(One, 0, "m v=1i 1").await.expect("written");
+                node(&world, 1).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
             };
             zip(world.isolate(1, partition_time), restart).await;
             assert_replicas_have_rows(&world, "v", ROWS + 1).await;
@@ -127,16 +132,16 @@ fn corrupt_hints_are_recovered_from_replicas() {
             node(&world, 0)
                 .write_with_consistency(Quorum, 0, &format!("m v=1i {at}"))
                 .await
-                .expect("written");
+                .expect("write failed");
             wait(&world, 20).await;
         }
         world.kill(0, false);
         let disk = world.disk(0);
         let hints =
             disk.files().into_iter().find(|(path, bytes)| path.starts_with("hints/3/") && !bytes.is_empty());
-        disk.flip_bits(&hints.expect("a queue").0, 60, 4);
-        world.start(0, 1).await.expect("starts");
-        world.start(2, 1).await.expect("starts");
+        disk.flip_bits(&hints.expect("no hint queue for node 3").0, 60, 4);
+        world.start(0, 1).await.expect("failed to start the node");
+        world.start(2, 1).await.expect("failed to start the node");
         assert_replicas_have_rows(&world, "v", ROWS + 4).await;
     });
 }
@@ -148,8 +153,7 @@ fn only_the_partitioned_node_warns_of_missing_rows() {
         let queries = async {
             wait(&world, 5).await;
             for (at, warnings) in [(0, 0), (1, 1), (2, 0)] {
-                let result =
-                    node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("query succeeds");
+                let result = node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("query failed");
                 assert_eq!(result.messages.len(), warnings, "node {}", at + 1);
             }
         };
@@ -164,7 +168,7 @@ fn down_node_keeps_its_shards_listed_as_under_replicated() {
         let first = node(&world, 0);
         let third_node_shards = || first.cores().view().current().shards_of(NodeId(3)).count();
         let current_replicas = async || {
-            let result = first.query(0, "SHOW REPLICATION").await.expect("query succeeds");
+            let result = first.query(0, "SHOW REPLICATION").await.expect("query failed");
             (0..result.series[0].rows()).map(|at| result.series[0].values[5].get(at)).collect::<Vec<_>>()
         };
         let before = third_node_shards();
@@ -173,7 +177,7 @@ fn down_node_keeps_its_shards_listed_as_under_replicated() {
         first
             .write_with_consistency(All, 0, &format!("m v=1i {WEEK}"))
             .await
-            .expect("a new shard group excludes the down node");
+            .expect("failed to write to a new shard group, which should exclude the down node");
         assert_eq!(third_node_shards(), before);
         let replicas = current_replicas().await;
         let (degraded, healthy) = replicas.split_at(before);
@@ -185,7 +189,7 @@ fn down_node_keeps_its_shards_listed_as_under_replicated() {
             !healthy.is_empty() && healthy.iter().all(|replicas| *replicas == Cell::Integer(2)),
             "{replicas:?}"
         );
-        world.start(2, 1).await.expect("starts");
+        world.start(2, 1).await.expect("failed to start the node");
         assert_replicas_have_rows(&world, "v", ROWS + 1).await;
         assert!(current_replicas().await.iter().all(|replicas| *replicas == Cell::Integer(2)));
     });
@@ -196,15 +200,15 @@ fn hints_lost_with_a_removed_node_are_repaired() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         world.kill(2, false);
-        node(&world, 0).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("written");
+        node(&world, 0).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
         wait(&world, 20).await;
         world.kill(0, true);
-        world.start(2, 1).await.expect("starts");
+        world.start(2, 1).await.expect("failed to start the node");
         wait(&world, 5).await;
-        node(&world, 1).query(0, "DROP SERVER 1").await.expect("dropped");
+        node(&world, 1).query(0, "DROP SERVER 1").await.expect("DROP failed");
         wait(&world, 10).await;
         assert!(node(&world, 2).cores().cluster_progress().behind.is_empty());
-        let result = node(&world, 2).query(0, "SELECT v FROM m").await.expect("query succeeds");
+        let result = node(&world, 2).query(0, "SELECT v FROM m").await.expect("query failed");
         assert_eq!(result.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS + 1);
     });
 }
@@ -215,8 +219,8 @@ fn delete_covers_shard_groups_unknown_to_a_lagging_node() {
         start_stable_cluster(&world, 3).await;
         let first = node(&world, 0);
         world.disk(2).pause();
-        first.write_with_consistency(Quorum, 0, &format!("m v=1i {WEEK}")).await.expect("written");
-        first.query(0, &format!("DELETE FROM m WHERE time >= {WEEK}")).await.expect("deleted");
+        first.write_with_consistency(Quorum, 0, &format!("m v=1i {WEEK}")).await.expect("write failed");
+        first.query(0, &format!("DELETE FROM m WHERE time >= {WEEK}")).await.expect("delete failed");
         world.disk(2).resume();
         assert_replicas_have_rows(&world, "v", ROWS).await;
     });
@@ -231,10 +235,10 @@ fn node_returns_no_stale_results_after_a_long_outage() {
             node(&world, at % 2)
                 .write_with_consistency(Quorum, 0, &format!("m v=1i {at}"))
                 .await
-                .expect("written");
+                .expect("write failed");
             wait(&world, 10).await;
         }
-        world.start(2, 1).await.expect("starts");
+        world.start(2, 1).await.expect("failed to start the node");
         for _ in 0..20 {
             wait_for_rows(&world, "v", ROWS + 360, Duration::ZERO).await;
             world.simulation.runtime().sleep(Duration::from_millis(100)).await;
@@ -253,14 +257,14 @@ fn restarted_replica_that_missed_writes_is_not_read() {
             runtime.sleep(Duration::from_millis(joined_ms)).await;
             world.kill(1, false);
             let lines: String = (0..SERIES).map(|host| format!("m,host=h{host} v=1i 1\n")).collect();
-            node(&world, 2).write_with_consistency(One, 0, &lines).await.expect("written");
-            world.start(1, 1).await.expect("starts");
+            node(&world, 2).write_with_consistency(One, 0, &lines).await.expect("write failed");
+            world.start(1, 1).await.expect("failed to start the node");
             runtime.sleep(Duration::from_millis(restarted_ms)).await;
             let check_node = async |at| {
                 for _ in 0..40 {
                     let result = node(&world, at).query(0, "SELECT v FROM m WHERE time = 1").await;
                     let rows: usize =
-                        result.expect("query succeeds").series.iter().map(|series| series.rows()).sum();
+                        result.expect("query failed").series.iter().map(|series| series.rows()).sum();
                     assert_eq!(rows as i64, SERIES, "node {}, {joined_ms} and {restarted_ms} ms", at + 1);
                     runtime.sleep(Duration::from_millis(50)).await;
                 }

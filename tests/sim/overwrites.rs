@@ -14,19 +14,19 @@ const CORES: usize = 3;
 fn later_write_through_a_node_wins_on_any_core() {
     simulate_cluster(async |world| {
         for at in 0..NODES {
-            world.start(at, CORES).await.expect("starts");
+            world.start(at, CORES).await.expect("failed to start the node");
         }
         let first = node(&world, 0);
-        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         for value in 0..30 {
             // Use descending cores, because the higher core wins when timestamps are equal.
             let core = CORES - 1 - value as usize % CORES;
             first
                 .write_with_consistency(Consistency::All, core, &format!("m v={value}i 1"))
                 .await
-                .expect("written");
+                .expect("write failed");
             for at in 0..NODES {
-                let result = node(&world, at).query(0, "SELECT v FROM m").await.expect("query succeeds");
+                let result = node(&world, at).query(0, "SELECT v FROM m").await.expect("query failed");
                 assert_eq!(result.series[0].values[1].get(0), Cell::Integer(value), "node {}", at + 1);
             }
         }

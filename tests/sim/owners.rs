@@ -34,31 +34,40 @@ fn replica_stores_remote_writes_or_reports_why_not() {
     let simulation = Simulation::new(5);
     let sim = simulation.clone();
     simulation.block_on(async move {
-        let node = Node::start(&sim, &SimDisk::new(5), 2).await.expect("starts");
-        node.query(0, "CREATE DATABASE db").await.expect("created");
-        node.write(0, "m v=1i 1").await.expect("written");
+        let node = Node::start(&sim, &SimDisk::new(5), 2).await.expect("failed to start the node");
+        node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+        node.write(0, "m v=1i 1").await.expect("write failed");
         let cores = node.cores().clone();
         let connector = Network::new(5, Faults::default()).connector(IpAddr::from([10, 0, 0, 1]));
         let handshaker = Handshaker::new(sim.runtime(), Rc::new(connector), RpcAuth::default());
         let writes = ReplicaService::new(cores.clone(), Rc::new(Peers::start(handshaker, false)));
         let key = SeriesKey::build(b"m", &[]);
         let data = cores.view().current();
-        let group = data.retention_policy("db", "").expect("a policy").group_at(2).expect("a group").clone();
+        let group = data
+            .retention_policy("db", "")
+            .expect("no default retention policy")
+            .group_at(2)
+            .expect("no shard group for the timestamp")
+            .clone();
         let shard = group.shard_for(key.hash());
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
             encode_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
-            let response = writes.write(&body).await.expect("valid write request");
-            decode_write_results(&response, 1).expect("one result").remove(0)
+            let response = writes.write(&body).await.expect("the write request was not decoded");
+            decode_write_results(&response, 1).expect("failed to decode the write result").remove(0)
         };
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::Stored);
         assert_eq!(send("v", shard.epoch - 1).await, ReplicaWriteResult::OwnersChanged(shard.epoch));
-        let response = node.query(1, "SELECT v FROM m").await.expect("query succeeds");
+        let response = node.query(1, "SELECT v FROM m").await.expect("query failed");
         assert_eq!(response.series[0].rows(), 2);
 
         // A field type introduced by a remote write is enforced from then on.
         assert_eq!(send("w", shard.epoch).await, ReplicaWriteResult::Stored);
-        let error = node.write(1, "m w=\"text\" 3").await.expect_err("type conflict").to_string();
+        let error = node
+            .write(1, "m w=\"text\" 3")
+            .await
+            .expect_err("a write with a conflicting type succeeded")
+            .to_string();
         assert!(error.contains("already exists as type integer"), "{error}");
         let field = |name: &str, field_type| FieldDefinition {
             measurement: b"m".to_vec(),
@@ -67,13 +76,14 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         };
         let request =
             encode_fields_request(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
-        let response = writes.register_fields(&request).await.expect("valid request");
+        let response =
+            writes.register_fields(&request).await.expect("the field registration request was not decoded");
         let registered = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
         assert_eq!(decode_fields_response(&response), Ok(registered));
 
-        node.query(0, &format!("DROP SHARD {}", shard.id)).await.expect("dropped");
+        node.query(0, &format!("DROP SHARD {}", shard.id)).await.expect("DROP failed");
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::ShardDropped);
         assert!(writes.write(b"no batch").await.is_none());
-        node.close().await.expect("closes");
+        node.close().await.expect("failed to close the node");
     });
 }

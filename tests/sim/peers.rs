@@ -133,7 +133,8 @@ impl Nodes for Link {
             if network.down.borrow().contains(&node) {
                 return Err(RpcError::NotSent("connection refused".to_owned()));
             }
-            let target = network.nodes.borrow().get(&node).cloned().expect("a node of the cluster");
+            let target =
+                network.nodes.borrow().get(&node).cloned().expect("the target node is not in the cluster");
             let ((sender, chunks), (cancel, canceled)) = (flume::bounded(1), flume::bounded::<()>(0));
             network.request_count.set(network.request_count.get() + 1);
             network.in_flight.set(network.in_flight.get() + 1);
@@ -194,7 +195,7 @@ impl Cluster {
             let link = Rc::new(Link { network: Rc::clone(&network), this });
             let (runtime, disk) = (simulation.runtime(), SimDisk::new(this.0));
             let node = Node::start_with_topology(&runtime, &disk, 2, Topology::Linked(this, link)).await;
-            let node = node.expect("node starts");
+            let node = node.expect("failed to start the node");
             for id in (1..=NODES).map(NodeId) {
                 let (http_address, tcp_address) = (format!("n{id}:8086"), format!("n{id}:8088"));
                 let command = Command::SetNode {
@@ -205,12 +206,12 @@ impl Cluster {
                     is_data: true,
                     cores: 2,
                 };
-                node.cores().propose(command).await.expect("a node");
+                node.cores().propose(command).await.expect("failed to register a node");
             }
             fill(&node, replicas).await;
             network.nodes.borrow_mut().insert(this, Rc::new(node));
         }
-        let reference = Node::start(simulation, &SimDisk::new(9), 2).await.expect("node starts");
+        let reference = Node::start(simulation, &SimDisk::new(9), 2).await.expect("failed to start the node");
         fill(&reference, 1).await;
         Self { network, reference: Rc::new(reference) }
     }
@@ -232,7 +233,7 @@ impl Cluster {
                     assert_eq!(
                         result.map(|result| format_rows(&result)),
                         Ok(want.clone()),
-                        "{text} at {node}"
+                        "{text} on node {node}"
                     );
                 }
             }
@@ -241,7 +242,9 @@ impl Cluster {
 }
 
 async fn fill(node: &Node, replicas: u32) {
-    node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await.expect("a database");
+    node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}"))
+        .await
+        .expect("failed to create the database");
     write(node, &body()).await;
 }
 
@@ -333,7 +336,7 @@ fn unavailable_time_range_is_named_in_the_error() {
 #[test]
 fn truncated_response_fails_the_query() {
     with_cluster(1, |cluster| async move {
-        let want = format_rows(&cluster.query(1, "SELECT * FROM m").await.expect("query succeeds"));
+        let want = format_rows(&cluster.query(1, "SELECT * FROM m").await.expect("query failed"));
         // Break the connection later each time, until the query succeeds.
         for chunks in 0.. {
             cluster.network.chunks_left.set(Some(chunks));
@@ -393,17 +396,20 @@ fn query_can_be_listed_and_killed_from_any_node() {
             let _ = done.send((result.map(|_| ()), runtime.monotonic_ms()));
         });
         network.runtime.sleep(Duration::from_millis(100)).await;
-        let listed = cluster.query(3, "SHOW QUERIES").await.expect("a list").series.remove(0);
+        let listed = cluster.query(3, "SHOW QUERIES").await.expect("SHOW QUERIES failed").series.remove(0);
         let cells = |row| listed.values.iter().map(|cells| cells.get(row)).collect::<Vec<_>>();
         let rows: Vec<Vec<Shown>> = (0..listed.rows()).map(cells).collect();
-        let running = rows.iter().find(|row| row[3] == Shown::text("SELECT v FROM m")).expect("it is listed");
+        let running = rows
+            .iter()
+            .find(|row| row[3] == Shown::text("SELECT v FROM m"))
+            .expect("the running query is not listed");
         assert_eq!(running[1..3], [Shown::Integer(2), Shown::text("n2:8088")]);
         let Shown::Integer(id) = running[0] else { panic!("{running:?}") };
         let error = cluster.query(1, &format!("KILL QUERY {id} ON \"n3\"")).await.unwrap_err();
         assert_eq!(error, format!("no such query id: {id}"));
         let killed_ms = network.runtime.monotonic_ms();
-        cluster.query(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("killed");
-        let (result, ended_ms) = outcome.recv_async().await.expect("query result");
+        cluster.query(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("KILL QUERY failed");
+        let (result, ended_ms) = outcome.recv_async().await.expect("the query task ended without a result");
         assert_eq!(result, Err("query interrupted".to_owned()));
         assert!(ended_ms - killed_ms < 250);
         network.runtime.sleep(Duration::from_millis(250)).await;
@@ -416,8 +422,8 @@ fn delete_survives_client_disconnect_and_node_outage() {
     with_cluster(2, |cluster| async move {
         let queries = ["SELECT count(v) FROM m", "SELECT count(v) FROM m GROUP BY host", "SHOW SERIES"];
         let delete = |host| format!("DELETE FROM m WHERE host = 'h{host}'");
-        cluster.query(1, &delete(1)).await.expect("deleted");
-        cluster.reference.query(0, &delete(1)).await.expect("deleted");
+        cluster.query(1, &delete(1)).await.expect("delete failed");
+        cluster.reference.query(0, &delete(1)).await.expect("delete failed");
         cluster.check(&queries).await;
         // The client disconnects as soon as the delete has started.
         let (second_node, text) = (Rc::clone(&cluster.network.nodes.borrow()[&NodeId(2)]), delete(2));
@@ -437,13 +443,13 @@ fn delete_survives_client_disconnect_and_node_outage() {
         };
         let is_done = async { second_node.query(0, &text).await.is_err() };
         assert!(or(delete_started, is_done).await, "the delete finished before the client disconnected");
-        cluster.reference.query(0, &text).await.expect("deleted");
+        cluster.reference.query(0, &text).await.expect("delete failed");
         cluster.network.runtime.sleep(Duration::from_secs(1)).await;
         assert!(!is_pending());
         cluster.check(&queries).await;
         cluster.network.down.replace(BTreeSet::from([NodeId(3)]));
-        cluster.query(1, &delete(3)).await.expect("deleted");
-        cluster.reference.query(0, &delete(3)).await.expect("deleted");
+        cluster.query(1, &delete(3)).await.expect("delete failed");
+        cluster.reference.query(0, &delete(3)).await.expect("delete failed");
         cluster.check(&queries).await;
         let (one, three) = {
             let nodes = cluster.network.nodes.borrow();
@@ -454,11 +460,14 @@ fn delete_survives_client_disconnect_and_node_outage() {
 
         // The third node recovers, and its metadata receives the pending delete.
         cluster.network.down.replace(BTreeSet::new());
-        let PendingDelete { version, coordinator: asked, target, .. } = missed;
-        let started =
-            three.cores().propose(Command::StartDelete { version, coordinator: asked, target }).await;
-        let (id, done) = (started.expect("started").id, vec![NodeId(1), NodeId(2)]);
-        three.cores().propose(Command::AcknowledgeDelete { id, done }).await.expect("recorded");
+        let PendingDelete { version, coordinator, target, .. } = missed;
+        let started = three.cores().propose(Command::StartDelete { version, coordinator, target }).await;
+        let (id, done) = (started.expect("failed to start the delete").id, vec![NodeId(1), NodeId(2)]);
+        three
+            .cores()
+            .propose(Command::AcknowledgeDelete { id, done })
+            .await
+            .expect("failed to acknowledge the delete");
         for down_node in [1, 2] {
             cluster.network.down.replace(BTreeSet::from([NodeId(down_node)]));
             cluster.check(&queries).await;

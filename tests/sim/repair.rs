@@ -16,13 +16,16 @@ pub const ROWS: i64 = 2_000;
 /// Starts three nodes and writes one series to a historical shard.
 pub async fn start_with_data(world: &World, replicas: usize) {
     for at in 0..NODES {
-        world.start(at, 1).await.expect("starts");
+        world.start(at, 1).await.expect("failed to start the node");
     }
-    let first = world.running(0).expect("node is running").node;
-    first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await.expect("created");
+    let first = world.running(0).expect("node is not running").node;
+    first
+        .query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}"))
+        .await
+        .expect("failed to create the database");
     let lines: String =
-        (0..ROWS).map(|at| format!("m v={}i {}\n", at * 7_919 % 10_007, at * 1_000)).collect();
-    first.write_with_consistency(Consistency::All, 0, &lines).await.expect("written");
+        (0..ROWS).map(|row| format!("m v={}i {}\n", row * 7_919 % 10_007, row * 1_000)).collect();
+    first.write_with_consistency(Consistency::All, 0, &lines).await.expect("write failed");
 }
 
 /// Waits until every node returns `rows` values for a field. Panics after `timeout`.
@@ -32,7 +35,7 @@ pub async fn wait_for_rows(world: &World, field: &str, rows: i64, timeout: Durat
     loop {
         let mut counts = Vec::new();
         for at in 0..NODES {
-            let node = world.running(at).expect("node is running").node;
+            let node = world.running(at).expect("node is not running").node;
             let result = node.query(0, &format!("SELECT {field} FROM m")).await;
             counts.push(
                 result.map(|result| result.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
@@ -41,7 +44,7 @@ pub async fn wait_for_rows(world: &World, field: &str, rows: i64, timeout: Durat
         if counts.iter().all(|result| *result == Ok(rows)) {
             return;
         }
-        assert!(runtime.monotonic_ns() < deadline_ns, "{counts:?}");
+        assert!(runtime.monotonic_ns() < deadline_ns, "expected {rows} rows on every node, got {counts:?}");
         runtime.sleep(Duration::from_secs(1)).await;
     }
 }
@@ -62,15 +65,15 @@ pub fn simulate_cluster<T: Future<Output = ()> + 'static>(
 #[test]
 fn shards_are_rebalanced_to_new_nodes() {
     simulate_cluster(async |world| {
-        world.start(0, 2).await.expect("starts");
-        let first = world.running(0).expect("node is running").node;
-        first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
+        world.start(0, 2).await.expect("failed to start the node");
+        let first = world.running(0).expect("node is not running").node;
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("failed to create the database");
         const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
         let lines: String =
             (0..ROWS).map(|at| format!("m,h=h{} v={at}i {}\n", at % 20, at * WEEK / 100)).collect();
-        first.write(0, &lines).await.expect("written");
+        first.write(0, &lines).await.expect("write failed");
         for at in 1..NODES {
-            world.start(at, 1).await.expect("starts");
+            world.start(at, 1).await.expect("failed to start the node");
         }
         let shards = || {
             let data = first.cores().view().current();
@@ -88,7 +91,7 @@ fn shards_are_rebalanced_to_new_nodes() {
                 return;
             }
         }
-        panic!("{:?}", shards());
+        panic!("shards were not rebalanced: {:?}", shards());
     });
 }
 
@@ -103,11 +106,11 @@ fn corrupt_replica_is_restored_from_a_peer() {
         assert!(!files.is_empty());
         files.iter().for_each(|(path, bytes)| disk.flip_bits(path, bytes.len() / 2, 4));
         let corrupt = data_files(&disk);
-        world.start(1, 1).await.expect("starts");
+        world.start(1, 1).await.expect("failed to start the node");
         // Other replicas serve the node's queries at first.
         world.simulation.runtime().sleep(Duration::from_secs(10)).await;
         wait_for_rows(&world, "v", ROWS, Duration::from_secs(120)).await;
-        world.wait_for_replication().await.expect("replication is restored");
+        world.wait_for_replication().await.expect("replication was not restored");
         wait_for_rows(&world, "v", ROWS, Duration::from_secs(1)).await;
         assert!(data_files(&disk).iter().all(|file| !corrupt.contains(file)), "corrupt files remain");
     });
@@ -118,18 +121,19 @@ fn anti_entropy_repairs_divergent_replicas() {
     simulate_cluster(async |world| {
         start_with_data(&world, 2).await;
         let key = SeriesKey::build(b"m", &[]);
-        let data = world.running(0).expect("node is running").node.cores().view().current();
-        let policy = data.retention_policy("db", "").expect("a policy");
-        let group = policy.group_at(2).expect("a group");
+        let data = world.running(0).expect("node is not running").node.cores().view().current();
+        let policy = data.retention_policy("db", "").expect("no default retention policy");
+        let group = policy.group_at(2).expect("no shard group for the timestamp");
         let shard = group.shard_for(key.hash());
         // Give each replica a row that the other one does not have.
         for (owner, field) in shard.serving().zip(["v", "w"]) {
-            let nodes = (0..NODES).map(|at| world.running(at).expect("node is running").node);
-            let node = nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("an owner");
+            let nodes = (0..NODES).map(|at| world.running(at).expect("node is not running").node);
+            let node =
+                nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("shard owner not found");
             let mut batch = row(&key, field, 2);
             batch.set_version(node.cores().version());
             let write = ShardWrite { shard: shard.id, group: group.id, batch };
-            node.cores().write(0, vec![write]).await.expect("written");
+            node.cores().write(0, vec![write]).await.expect("write failed");
         }
         wait_for_rows(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
         wait_for_rows(&world, "w", 1, Duration::from_secs(60)).await;

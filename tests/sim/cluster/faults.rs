@@ -59,7 +59,7 @@ impl World {
         runtime.sleep(delay).await;
         let duration_max_ms = if random.below(8) == 0 { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
         let duration = Duration::from_millis(random.below(duration_max_ms));
-        self.trace(|| format!("{fault:?} at node {} for {duration:?}", at + 1));
+        self.trace(|| format!("{fault:?} on node {} for {duration:?}", at + 1));
         self.stats.borrow_mut().faults.push(fault);
         let (disk, machine) = (self.disk(at), self.running(at).ok_or("node is not running")?.machine);
         match fault {

@@ -186,7 +186,7 @@ impl World {
     pub fn kill(&self, at: usize, is_power_loss: bool) {
         let Some((running, _alive_sender)) = self.slots.borrow_mut()[at].running.take() else { return };
         self.trace(|| {
-            format!("node {} is killed{}", at + 1, if is_power_loss { " by a power cut" } else { "" })
+            format!("node {} is killed{}", at + 1, if is_power_loss { " by a power loss" } else { "" })
         });
         self.network.stop_listening(SocketAddr::new(host(at), 8088));
         running.machine.kill();
@@ -223,12 +223,19 @@ impl World {
     /// Waits until every shard is fully replicated and no node is lagging.
     pub async fn wait_for_replication(&self) -> Result<(), String> {
         let is_under_replicated = || {
-            let data = self.running(0).expect("node is running").node.cores().view().current();
+            let data = self.running(0).expect("node is not running").node.cores().view().current();
             data.live_shards().any(|(_, shard)| shard.is_moving()) || needs_owners(&data, &[])
         };
         for _ in 0..REPLICATION_TIMEOUT.as_secs() {
             let is_behind = |at| {
-                !self.running(at).expect("node is running").node.cores().cluster_progress().behind.is_empty()
+                !self
+                    .running(at)
+                    .expect("node is not running")
+                    .node
+                    .cores()
+                    .cluster_progress()
+                    .behind
+                    .is_empty()
             };
             if !is_under_replicated() && self.cores_with_gaps().await == 0 && !(0..NODES).any(is_behind) {
                 return Ok(());
@@ -312,7 +319,7 @@ impl World {
                 self.kill_trigger.take();
             }
             let core = random.below(running.node.core_count() as u64) as usize;
-            // Below quorum, a partitioned node may be the only one that has or knows of the write.
+            // Below quorum, the write and its hints may exist only on the partitioned node.
             let mut must_be_visible = true;
             let result = match change.content {
                 BatchState::Version(version) => {
@@ -344,7 +351,7 @@ impl World {
                 Ok(()) => {
                     self.oracle.borrow_mut().acknowledge(change);
                     if let Some(last) =
-                        self.history.borrow_mut().get_mut(&key).and_then(|operation| operation.last_mut())
+                        self.history.borrow_mut().get_mut(&key).and_then(|operations| operations.last_mut())
                     {
                         last.acknowledged_ns = must_be_visible.then(|| self.simulation.now_ns());
                     }
@@ -384,12 +391,12 @@ impl World {
     fn allowed_contents(&self, writer: u64, number: u64, start_ns: u64) -> Vec<BatchState> {
         let history = self.history.borrow();
         let operations = history.get(&(writer, number)).map_or(&[][..], |operations| operations);
-        let is_old = |operations: &Operation| {
-            operations.acknowledged_ns.is_some_and(|then| then + VISIBLE_AFTER.as_nanos() as u64 <= start_ns)
+        let is_visible = |operation: &Operation| {
+            operation.acknowledged_ns.is_some_and(|ns| ns + VISIBLE_AFTER.as_nanos() as u64 <= start_ns)
         };
-        let last = operations.iter().rposition(is_old);
+        let last = operations.iter().rposition(is_visible);
         let mut allowed: Vec<BatchState> =
-            operations[last.unwrap_or(0)..].iter().map(|operations| operations.content).collect();
+            operations[last.unwrap_or(0)..].iter().map(|operation| operation.content).collect();
         if last.is_none() {
             allowed.push(BatchState::Absent);
         }
@@ -570,7 +577,7 @@ fn cluster_simulation_is_deterministic() {
 /// Runs a test on a thread with a large stack, which the deeply nested futures of a cluster need.
 pub fn with_large_stack(test: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(test);
-    if let Err(failure) = thread.expect("a thread").join() {
+    if let Err(failure) = thread.expect("failed to spawn the test thread").join() {
         std::panic::resume_unwind(failure);
     }
 }
@@ -627,12 +634,12 @@ fn run_seeds() {
     println!("{count} seeds from {first}: {sum:?}, {faults:?}");
     assert!(
         failed.is_empty(),
-        "seeds {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
+        "failed seeds: {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
          cluster_survives_random_faults -- --nocapture",
         failed[0]
     );
     assert!(
         count < 100 || sum.values().chain(faults.values()).all(|count| *count > 0),
-        "{sum:?}, {faults:?}"
+        "some faults or events never occurred: {sum:?}, {faults:?}"
     );
 }
