@@ -1,8 +1,8 @@
 //! Removes passwords from query text and URLs before they reach a log, an error or a history file.
 //!
-//! The text may be malformed: a typing error next to a password must not reveal it. Where the end of a secret
-//! is uncertain, more is hidden. A parsed statement needs none of this, because its `Display` prints no
-//! secrets.
+//! The text may be malformed, and a typo next to a password must not reveal it. If the end of a secret is
+//! uncertain, the text after it is redacted too. Parsed statements do not need this module, because their
+//! `Display` output contains no secrets.
 
 use std::ops::Range;
 
@@ -13,8 +13,8 @@ use super::token::Token;
 /// The placeholder for a secret.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// The longest text that is split into tokens, which takes about a millisecond. In a longer one, everything
-/// that follows the first possible secret is hidden.
+/// The longest text that is tokenized, which takes about a millisecond. In longer text, everything after the
+/// first possible secret is redacted.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
@@ -73,12 +73,12 @@ fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     let rest = &text[start..url.end];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password: `me:12` looks
-    // like a host and a port.
+    // If the authority is not clearly complete, an unescaped `/`, `?` or `#` in the password may have ended
+    // it early. For example, `me:12` in `me:12/x@host` looks like a host and port.
     let is_complete = !authority.contains([':', '@']) || (has_port && authority.contains(['@', '[']));
     let mut secrets = Vec::new();
     if let Some(end) = if is_complete { authority.rfind('@') } else { rest.rfind('@') } {
-        // A name without a password is often a token.
+        // A username without a password is often an API token, so redact it.
         secrets.push(start + rest[..end].find(':').map_or(0, |colon| colon + 1)..start + end);
     }
     if let Some((before, query)) = rest.split_once('?') {
@@ -112,7 +112,7 @@ fn all_url_secrets(text: &str) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the secrets of subscription destinations, which may lack a scheme.
+/// Finds the secrets in subscription destinations, whose URLs may have no scheme.
 fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let (mut secrets, mut is_inside) = (Vec::new(), false);
     for Span { range, kind } in spans {

@@ -79,7 +79,8 @@ fn named_database(statement: &Statement) -> Option<&str> {
             _ => None,
         },
 
-        // A required name is taken literally, so that an empty one never redirects a change.
+        // Use a required name even if it is empty, so that a DDL statement never falls back to the request's
+        // database.
         CreateDatabase(create) => Some(&create.name),
         CreateRetentionPolicy(create) => Some(&create.database),
         AlterRetentionPolicy(alter) => Some(&alter.database),
@@ -202,7 +203,7 @@ mod tests {
                 "x",
             ),
         ] {
-            let original = parse_statement(text).expect("parses");
+            let original = parse_statement(text).expect("failed to parse the statement");
             let resolved = ResolvedStatement::new(original.clone(), "db", "rp");
             assert_eq!((&*resolved.statement().to_string(), resolved.database()), (expected, database));
             assert_eq!(resolved.original(), &original);
@@ -213,10 +214,14 @@ mod tests {
     fn overlong_names_are_truncated_before_copying() {
         let long = "€".repeat(10_000);
         for text in ["SELECT v FROM a, b".to_owned(), format!("SHOW SERIES ON \"{long}\" FROM a, b")] {
-            let resolved = ResolvedStatement::new(parse_statement(&text).expect("parses"), &long, &long);
+            let resolved = ResolvedStatement::new(
+                parse_statement(&text).expect("failed to parse the statement"),
+                &long,
+                &long,
+            );
             assert!(resolved.statement().to_string().len() < text.len() + 5 * NAME_BYTES_MAX);
             for name in [resolved.database(), resolved.retention_policy()] {
-                // A shorter name could be that of another database.
+                // A name truncated to the limit could match another database.
                 assert!((NAME_BYTES_MAX + 1..NAME_BYTES_MAX + 5).contains(&name.len()));
             }
         }

@@ -12,7 +12,7 @@ fn parameters(json: &serde_json::Value) -> Parameters {
             serde_json::Value::Bool(boolean) => Parameter::Boolean(*boolean),
             serde_json::Value::Number(number) => match number.as_i64() {
                 Some(integer) => Parameter::Integer(integer),
-                None => Parameter::Number(number.as_f64().expect("a number")),
+                None => Parameter::Number(number.as_f64().expect("the JSON number is not a float")),
             },
             other => Parameter::Invalid(format!("unable to bind parameter with type {other}")),
         }
@@ -29,12 +29,14 @@ fn parameters(json: &serde_json::Value) -> Parameters {
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
 fn recorded_cases_match_influxdb() {
-    let dir = std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
-    let text = std::fs::read_to_string(format!("{dir}/influxql.json")).expect("the recorded cases");
-    let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    let dir = std::env::var("TIDEMARK_CONFORMANCE")
+        .expect("TIDEMARK_CONFORMANCE must be set to the data directory");
+    let text = std::fs::read_to_string(format!("{dir}/influxql.json")).expect("failed to read influxql.json");
+    let cases: Vec<serde_json::Value> =
+        serde_json::from_str(&text).expect("failed to parse the conformance data");
     let mut failures = Vec::new();
     for case in &cases {
-        let text = case["text"].as_str().expect("text");
+        let text = case["text"].as_str().expect("the JSON value is not a string");
         let got = if case["kind"] == "expr" {
             parse_expr(text).map(|expr| vec![expr.to_string()])
         } else {
@@ -46,16 +48,22 @@ fn recorded_cases_match_influxdb() {
             Some(error) => Err(error.to_string()),
             None => Ok(case["canonical"]
                 .as_array()
-                .expect("canonical texts")
+                .expect("the case has no canonical texts")
                 .iter()
-                .map(|text| text.as_str().expect("text").to_string())
+                .map(|text| text.as_str().expect("the JSON value is not a string").to_string())
                 .collect::<Vec<_>>()),
         };
         if got != want {
-            failures.push(format!("{}: {text}\n  want {want:?}\n  got  {got:?}", case["id"]));
+            failures.push(format!("{}: {text}\n  expected {want:?}\n  actual   {got:?}", case["id"]));
         }
     }
-    assert!(failures.is_empty(), "{} of {} differ:\n{}", failures.len(), cases.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} of {} cases differ:\n{}",
+        failures.len(),
+        cases.len(),
+        failures.join("\n")
+    );
 }
 
 fn error(text: &str) -> String {
@@ -153,10 +161,11 @@ fn syntax_extensions_round_trip() {
 #[test]
 fn passwords_are_not_displayed() {
     let text = parse_statement("CREATE USER a WITH PASSWORD 'secret' WITH ALL PRIVILEGES")
-        .expect("parses")
+        .expect("failed to parse the statement")
         .to_string();
     assert_eq!(text, "CREATE USER a WITH PASSWORD [REDACTED] WITH ALL PRIVILEGES");
-    let text = parse_statement("SET PASSWORD FOR a = 'secret'").expect("parses").to_string();
+    let text =
+        parse_statement("SET PASSWORD FOR a = 'secret'").expect("failed to parse the statement").to_string();
     assert_eq!(text, "SET PASSWORD FOR a = [REDACTED]");
 }
 
@@ -198,16 +207,17 @@ fn oversized_and_deeply_nested_queries_are_rejected() {
         assert_eq!(error(&"SELECT a FROM b;".repeat(100_000)), too_large);
         let regexes = format!("SELECT a FROM b WHERE {}", vec!["h =~ /(x{100}){10}/"; 10_000].join(" OR "));
         assert_eq!(error(&regexes), too_large);
-        let long = parse_query(&terms(40_000, " OR "), &Parameters::new()).expect("a long list is fine");
+        let long =
+            parse_query(&terms(40_000, " OR "), &Parameters::new()).expect("failed to parse a long OR chain");
         assert!(long.to_string().len() > 400_000);
         assert_eq!(parse_query(&long.to_string(), &Parameters::new()), Ok(long));
     };
     std::thread::Builder::new()
         .stack_size(512 << 10)
         .spawn(run)
-        .expect("a thread")
+        .expect("failed to spawn the test thread")
         .join()
-        .expect("no overflow");
+        .expect("the test thread panicked");
 }
 
 // ------------------------------------------------------------------------------------------- generated texts

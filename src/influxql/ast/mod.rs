@@ -360,7 +360,7 @@ pub struct CreateDatabase {
 pub struct DatabaseRetentionPolicy {
     pub duration: Option<i64>,
     pub replication: Option<u64>,
-    /// 0 when not given.
+    /// 0 if omitted.
     pub shard_duration: i64,
     pub name: Option<String>,
 }
@@ -371,7 +371,7 @@ pub struct CreateRetentionPolicy {
     pub database: String,
     pub duration: i64,
     pub replication: u64,
-    /// 0 when not given.
+    /// 0 if omitted.
     pub shard_duration: i64,
     pub default: bool,
 }
@@ -390,7 +390,7 @@ pub struct AlterRetentionPolicy {
 pub struct CreateContinuousQuery {
     pub name: String,
     pub database: String,
-    /// Nanoseconds; 0 when not given.
+    /// In nanoseconds; 0 if omitted.
     pub resample_every: i64,
     pub resample_for: i64,
     /// Always has a target.

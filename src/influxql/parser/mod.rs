@@ -56,7 +56,7 @@ struct Parser<'a> {
     secrets: Vec<Position>,
 }
 
-/// The most tokens that any rule unreads.
+/// The maximum number of tokens that any rule unreads.
 const RECENT_MAX: usize = 4;
 
 /// The cost of a regex in nodes. Compiling one can take milliseconds, so a query is limited to a few hundred.

@@ -110,14 +110,16 @@ mod tests {
 
     /// Checks that `local` converts to `utc`.
     fn check(zone: Zone, local: &str, utc: &str) {
-        let time = |text: &str| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M").expect("a time");
+        let time = |text: &str| {
+            NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M").expect("failed to parse the time")
+        };
         assert_eq!(zone.to_utc(time(local)), time(utc), "{local}");
     }
 
     #[test]
     fn to_utc_resolves_ambiguous_and_skipped_times() {
-        let built_in = Zone::from_name("America/New_York").expect("a zone");
-        let footer = ZoneRules::from_footer("EST5EDT,M3.2.0,M11.1.0").expect("rules");
+        let built_in = Zone::from_name("America/New_York").expect("time zone not found");
+        let footer = ZoneRules::from_footer("EST5EDT,M3.2.0,M11.1.0").expect("failed to parse the zone rule");
         for zone in [built_in, Zone::System(Box::leak(Box::new(footer)))] {
             check(zone, "2024-07-01 12:00", "2024-07-01 16:00");
             check(zone, "2024-12-01 12:00", "2024-12-01 17:00");
@@ -140,7 +142,7 @@ mod tests {
         for name in
             ["America/New_York", "Europe/Berlin", "Australia/Sydney", "Africa/Casablanca", "Asia/Tehran"]
         {
-            let built_in = Zone::BuiltIn(name.parse().expect("a zone"));
+            let built_in = Zone::BuiltIn(name.parse().expect("time zone not found"));
             for week in 1_600..3_500 {
                 let time = week * 7 * 86_400;
                 assert_eq!(zones[name].offset_at(time), built_in.offset_at(time), "{name} at {time}");
