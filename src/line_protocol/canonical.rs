@@ -63,10 +63,10 @@ impl Canonicalizer {
         delimiters: Delimiters<'_>,
         options: &Options,
     ) -> Option<KeyForm> {
-        let Delimiters { positions: delimiters, none_adjacent: are_apart } = delimiters;
+        let Delimiters { positions: delimiters, none_adjacent } = delimiters;
         let (name_end, end) = (*delimiters.first()? as usize, *delimiters.last()? as usize);
         if name_end == at
-            || !are_apart
+            || !none_adjacent
             || end - at > FAST_KEY_BYTES_MAX
             || options.validate_keys
             || matches!(body[at], b'\t' | 0 | b'#' | BOM_FIRST_BYTE)
@@ -236,13 +236,14 @@ mod tests {
                 });
                 let read = cached.read_same_layout(&body, 0, name.len());
                 if let Some((end, form)) = read {
-                    let (expected_end, expected_form, key) = expected.expect("the full scan succeeds");
+                    let (expected_end, expected_form, key) = expected.expect("the full scan failed");
                     prop_assert_eq!((end, form), (expected_end, expected_form));
                     prop_assert!(form == KeyForm::Canonical || cached.key() == key);
                 }
                 // A truncated body yields either the same key or none.
-                let cut = cached.read_same_layout(&body[..cut.index(body.len())], 0, name.len());
-                prop_assert!(cut.is_none() || cut == read);
+                let length = cut.index(body.len());
+                let truncated = cached.read_same_layout(&body[..length], 0, name.len());
+                prop_assert!(truncated.is_none() || truncated == read);
                 if let Some(delimiters) = scanner.find(&body, 0) {
                     cached.read(&body, 0, delimiters, &OPTIONS);
                 }

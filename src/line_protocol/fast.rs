@@ -46,12 +46,10 @@ pub(super) fn read_line<S: Sink>(
     scratch: &mut Scratch,
     sink: &mut S,
 ) -> FastResult {
-    let Scratch {
-        tables,
-        fast: FastPath { scanner: structure, values, last_time, predictor, canonicalizer: canonical },
-        ..
-    } = scratch;
-    let Some((raw_key_id, fields_at)) = read_key(body, at, options, tables, structure, predictor, canonical)
+    let Scratch { tables, fast: FastPath { scanner, values, last_time, predictor, canonicalizer }, .. } =
+        scratch;
+    let Some((raw_key_id, fields_at)) =
+        read_key(body, at, options, tables, scanner, predictor, canonicalizer)
     else {
         return FastResult::Fallback;
     };

@@ -295,8 +295,8 @@ impl Parser {
     }
 }
 
-/// Returns where the text of the line at `at` starts, after blanks and byte-order marks. Concatenated files
-/// have marks in the middle.
+/// Returns the start of the text of the line at `at`, after blanks and byte-order marks. Concatenated files
+/// can have a byte-order mark on any line.
 #[inline]
 fn text_start(line: &[u8], at: usize) -> usize {
     let mut start = line::skip_blanks(line, at);

@@ -1,6 +1,6 @@
-//! Points that do not come from line protocol: those from Prometheus, Graphite, OpenTSDB, collectd and
-//! queries that write. They get series and shape IDs like parsed lines, and go to a [`Sink`] without being
-//! formatted as text.
+//! Points that do not come from line protocol: those from Prometheus, Graphite, OpenTSDB, collectd, `SELECT
+//! INTO` and continuous queries. They get series and shape IDs like parsed lines, and go to a [`Sink`]
+//! without being formatted as text.
 //!
 //! A series key cannot represent a newline, or a backslash before a delimiter. Trailing backslashes are
 //! therefore trimmed from names, and a newline becomes the two characters `\n`.
@@ -129,7 +129,7 @@ impl Points {
         Series(Ok(self.tables.series_id(raw_key_id)))
     }
 
-    /// Adds a point, unless `fields` is empty. The caller must pass only storable values.
+    /// Adds a point, unless `fields` is empty. Floats must be finite.
     pub fn add<'n>(
         &mut self,
         series: Series,
@@ -349,7 +349,7 @@ mod tests {
             assert_eq!(point.hash, series_key::hash(point.key));
             let mut line = Vec::new();
             point.put_line(&mut line);
-            self.0.push(String::from_utf8(line).expect("text"));
+            self.0.push(String::from_utf8(line).expect("the text is not UTF-8"));
             Flow::Continue
         }
 
@@ -419,7 +419,7 @@ mod tests {
                 "8: duplicate fields",
             ],
         );
-        let line = |at| String::from_utf8(points.line(at)).expect("text");
+        let line = |at| String::from_utf8(points.line(at)).expect("the text is not UTF-8");
         assert_eq!(line(0), "m,time=noon value=1 7");
         assert_eq!(line(1), " value=1 7");
         assert!(line(4).starts_with("m,a=xxx") && line(4).ends_with("x value=1 7"));
@@ -436,7 +436,7 @@ mod tests {
             points.add(series, i64::MAX, [(&b"v"[..], Value::Integer(1))]);
         }
         assert!(points.line(50).len() > 10_000 && points.line(999).is_empty());
-        assert!(points.bytes() < 2 * REJECTED_BYTES_MAX, "{}", points.bytes());
+        assert!(points.bytes() < 2 * REJECTED_BYTES_MAX, "rejected points use {} bytes", points.bytes());
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl Default for ReuseSampler {
 }
 
 impl ReuseSampler {
-    /// Records a line, given its series hash.
+    /// Records a line with this series hash.
     #[inline]
     pub fn record(&mut self, hash: u64) {
         self.lines += 1;
@@ -83,7 +83,7 @@ mod tests {
         let mut sampler = ReuseSampler::default();
         for body in 0..200 {
             record(&mut sampler, 5_000 * body..5_000 * (body + 1));
-            assert!(!sampler.detect_reuse(), "{body}");
+            assert!(!sampler.detect_reuse(), "reuse was detected after body {body}");
         }
     }
 

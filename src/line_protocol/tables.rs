@@ -145,7 +145,7 @@ impl ParseCache {
         self.reuse_sampler.is_some()
     }
 
-    /// Records a line of an uncached series, given its placement hash.
+    /// Records a line of an uncached series with this placement hash.
     #[inline]
     pub fn record_uncached(&mut self, hash: u64) {
         if let Some(sampler) = &mut self.reuse_sampler {

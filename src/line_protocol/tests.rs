@@ -33,7 +33,9 @@ impl Sink for Collector {
             .shape
             .fields
             .iter()
-            .map(|(field_type, name)| (name.clone(), take_value(&mut values, *field_type).expect("value")))
+            .map(|(field_type, name)| {
+                (name.clone(), take_value(&mut values, *field_type).expect("the field has no valid value"))
+            })
             .collect();
         self.points.push(OwnedPoint {
             key: point.key.to_vec(),
@@ -52,7 +54,7 @@ impl Sink for Collector {
 
 fn options(precision: &str) -> Options {
     Options {
-        precision: Precision::from_token(precision).expect("a precision"),
+        precision: Precision::from_token(precision).expect("unknown precision"),
         now: NOW,
         unsigned: false,
         validate_keys: false,
@@ -76,16 +78,18 @@ fn parse(body: &str) -> (Collector, Option<String>) {
 fn recorded_inputs_match_influxdb() {
     let dir = std::env::var("TIDEMARK_CONFORMANCE")
         .expect("TIDEMARK_CONFORMANCE must be set to the data directory");
-    let text = std::fs::read_to_string(format!("{dir}/line_protocol.json")).expect("line_protocol.json");
-    let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    let text = std::fs::read_to_string(format!("{dir}/line_protocol.json"))
+        .expect("failed to read line_protocol.json");
+    let cases: Vec<serde_json::Value> =
+        serde_json::from_str(&text).expect("failed to parse the conformance data");
     assert!(cases.len() > 100);
     for case in &cases {
-        let id = case["id"].as_str().expect("id");
-        let input = case["input"].as_str().expect("input").as_bytes();
+        let id = case["id"].as_str().expect("the case has no id");
+        let input = case["input"].as_str().expect("the case has no input").as_bytes();
         let precision = case.get("precision").and_then(|p| p.as_str()).unwrap_or_default();
         let (sink, errors) = parse_with(input, options(precision));
         assert_eq!(errors.as_deref(), case["error"].as_str(), "{id}");
-        let expected = case["points"].as_array().expect("points");
+        let expected = case["points"].as_array().expect("the case has no points");
         assert_eq!(sink.points.len(), expected.len(), "{id}: points");
         for (actual, want) in sink.points.iter().zip(expected) {
             check_recorded(id, precision, actual, want);
@@ -94,25 +98,27 @@ fn recorded_inputs_match_influxdb() {
 }
 
 fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, want: &serde_json::Value) {
-    let text = |value: &serde_json::Value| value.as_str().expect("text").as_bytes().to_vec();
+    let text = |value: &serde_json::Value| {
+        value.as_str().expect("the JSON value is not a string").as_bytes().to_vec()
+    };
     assert_eq!(actual.measurement, text(&want["measurement"]), "{id}: measurement");
     let tags: BTreeMap<_, _> =
         series_key::tags(&actual.key).map(|(key, value)| (key.into_owned(), value.into_owned())).collect();
     let expected_tags: BTreeMap<_, _> = want["tags"]
         .as_object()
-        .expect("tags")
+        .expect("the point has no tags")
         .iter()
         .map(|(key, value)| (key.as_bytes().to_vec(), text(value)))
         .collect();
     assert_eq!(tags, expected_tags, "{id}: tags");
-    let expected_fields = want["fields"].as_object().expect("fields");
+    let expected_fields = want["fields"].as_object().expect("the point has no fields");
     assert_eq!(actual.fields.len(), expected_fields.len(), "{id}: fields");
     for (name, expected) in expected_fields {
         let value = &actual.fields[name.as_bytes()];
-        let expected_text = expected["value"].as_str().expect("value");
+        let expected_text = expected["value"].as_str().expect("the field has no valid value");
         assert_eq!(
             value.field_type().name(),
-            expected["type"].as_str().expect("type"),
+            expected["type"].as_str().expect("the field has no type"),
             "{id}: type of {name}"
         );
         let is_equal = match value {
@@ -124,7 +130,7 @@ fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, want: &serde_j
         };
         assert!(is_equal, "{id}: {name} is {value:?}, not {expected_text}");
     }
-    let default = Precision::from_token(precision).expect("precision").truncate(NOW);
+    let default = Precision::from_token(precision).expect("unknown precision").truncate(NOW);
     assert_eq!(actual.timestamp, want["time"].as_i64().unwrap_or(default), "{id}: time");
     // The canonical text (sorted tags, nanosecond timestamp) must parse to the same point.
     let canonical = text(&want["canonical"]);
@@ -194,7 +200,7 @@ fn error_messages_match_influxdb() {
 fn overlong_key_is_rejected_with_its_size() {
     let tag = "x".repeat(65_530);
     let (_, errors) = parse(&format!("m,t={tag} v=1"));
-    let errors = errors.expect("an error");
+    let errors = errors.expect("the line was accepted");
     assert!(
         errors.ends_with("': max key length exceeded: 65539 > 65535"),
         "{}",
@@ -202,7 +208,7 @@ fn overlong_key_is_rejected_with_its_size() {
     );
     let tag = "x".repeat(70_000);
     let (_, errors) = parse(&format!("m,t={tag} v=1"));
-    assert!(errors.expect("an error").ends_with("': max key length exceeded: 70004 > 65535"));
+    assert!(errors.expect("the line was accepted").ends_with("': max key length exceeded: 70004 > 65535"));
 }
 
 #[test]
@@ -221,7 +227,7 @@ fn unsigned_integers_parse_when_enabled() {
     );
     for bad in ["m v=-1u", "m v=1.0u", "m v=1u1", "m v=1e1u"] {
         assert!(
-            parse_with(bad.as_bytes(), enabled).1.expect("an error").ends_with("invalid number"),
+            parse_with(bad.as_bytes(), enabled).1.expect("the line was accepted").ends_with("invalid number"),
             "{bad}"
         );
     }
@@ -374,7 +380,7 @@ fn validate_keys_rejects_unprintable_keys() {
 fn error_text_size_is_bounded() {
     let body = "bad\n".repeat(200_000);
     let (_, errors) = parse(&body);
-    assert!(errors.expect("errors").len() < 2 << 20);
+    assert!(errors.expect("the lines were accepted").len() < 2 << 20);
 }
 
 /// Each point must be delivered exactly once.
@@ -545,7 +551,7 @@ proptest! {
     /// The `influxdb_line_protocol` crate is stricter, so only bodies that it accepts are compared.
     #[test]
     fn independent_parser_agrees_on_unescaped_lines(body in typical_body()) {
-        let text = String::from_utf8(body.clone()).expect("text");
+        let text = String::from_utf8(body.clone()).expect("the text is not UTF-8");
         let theirs: Result<Vec<_>, _> = influxdb_line_protocol::parse_lines(&text).collect();
         let Ok(theirs) = theirs else { return Ok(()) };
         let (ours, errors) = parse_with(&body, options(""));
@@ -579,7 +585,12 @@ fn typical_lines_take_the_fast_path() {
         let body: String = (0..1_000).map(line).collect();
         let mut parser = Parser::new(options(""), Scratch::default());
         assert_eq!(parser.step(body.as_bytes(), &mut Collector::default(), usize::MAX), Step::Done);
-        assert!(parser.lines_fast() >= 1_000 - slow_lines_max, "{} of {}", parser.lines_fast(), line(7));
+        assert!(
+            parser.lines_fast() >= 1_000 - slow_lines_max,
+            "only {} lines took the fast path; sample line: {}",
+            parser.lines_fast(),
+            line(7)
+        );
     };
     // The first line of each shape and the last lines of the body take the slow path.
     check(&|at| format!("cpu,host=h{},region=eu user={}i,system=-{at}i {at}\n", at % 10, at % 100), 4);
@@ -617,7 +628,7 @@ fn series_cache_is_disabled_until_series_repeat() {
     for at in 0..40 {
         let (series_ids, fast, reused) = read(&body(at * 10_000, 10_000), scratch);
         scratch = reused;
-        assert!(fast >= 9_990, "{fast}");
+        assert!(fast >= 9_990, "only {fast} lines took the fast path");
         uncached_bodies +=
             usize::from(series_ids.iter().filter(|id| **id == UNCACHED_SERIES).count() > 9_000);
     }
