@@ -193,8 +193,8 @@ pub enum Command {
         coordinator: NodeId,
         target: DeleteTarget,
     },
-    /// Records that the nodes in `done` have applied the delete and that the client is getting a success
-    /// response.
+    /// Records that the nodes in `applied_by` have applied the delete and that the client is getting a
+    /// success response.
     AcknowledgeDelete {
         id: u64,
         done: Vec<NodeId>,

@@ -207,11 +207,12 @@ pub struct DeleteTarget {
 }
 
 impl DeleteTarget {
-    /// The `series` of a delete that removes no rows and only frees field types.
+    /// The `series` filter of a delete that removes no rows. Such a delete only clears field types, so that
+    /// the fields can be written with different types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
 
-    /// Returns whether the delete is certain to remove every series of its named measurements from an
-    /// overlapping group, which also frees their field types.
+    /// Returns whether the delete is certain to remove every series of its named measurements from `group`,
+    /// which it must overlap. Their fields can then be written with different types.
     pub fn frees_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
         let covers_group = self.series.is_none() && self.time.intersect(&range) == range;

@@ -32,7 +32,7 @@ pub enum MetaError {
         shards: usize,
         first: ShardId,
     },
-    /// The meta store could not commit the command, for the given reason.
+    /// The meta store could not commit the command. Contains the reason.
     Unavailable(String),
 }
 

@@ -30,7 +30,7 @@ impl View {
         self.data.borrow().clone()
     }
 
-    /// Installs `data` unless it is older than the current metadata.
+    /// Installs `meta` unless it is older than the current metadata.
     pub fn install(&self, data: Arc<ClusterMeta>) {
         let mut current = self.data.borrow_mut();
         if data.index >= current.index {

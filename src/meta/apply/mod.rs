@@ -63,40 +63,31 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             alter_retention_policy(data, database, name, change)
         }
         Command::DropRetentionPolicy { database, name } => drop_retention_policy(data, database, name),
-        Command::CreateShardGroup {
-            database,
-            retention_policy,
-            timestamp,
-            shards_per_node: slices,
-            unreachable: silent,
-        } => create_shard_group(
-            data,
-            database,
-            retention_policy,
-            GroupRange::Containing(*timestamp),
-            *slices,
-            silent,
-        ),
-        Command::CreateShardGroupWithRange { database, retention_policy, time, shards_per_node: slices } => {
-            create_shard_group(data, database, retention_policy, GroupRange::Explicit(*time), *slices, &[])
+        Command::CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable } => {
+            let range = GroupRange::Containing(*timestamp);
+            create_shard_group(data, database, retention_policy, range, *shards_per_node, unreachable)
         }
-        Command::MoveTypeAuthority { group, unreachable: silent } => {
+        Command::CreateShardGroupWithRange { database, retention_policy, time, shards_per_node } => {
+            let range = GroupRange::Explicit(*time);
+            create_shard_group(data, database, retention_policy, range, *shards_per_node, &[])
+        }
+        Command::MoveTypeAuthority { group, unreachable } => {
             if let Some(group) = live_group_mut(data, |candidate| {
-                candidate.id == *group && silent.contains(&candidate.type_authority)
-            }) && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, silent)
+                candidate.id == *group && unreachable.contains(&candidate.type_authority)
+            }) && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, unreachable)
             {
                 group.type_authority = next;
             }
             Ok(Outcome::default())
         }
         Command::RemoveNode { id } => owners::remove_node(data, *id),
-        Command::AddOwners { unreachable: silent } => Ok(owners::add_owners(data, silent)),
+        Command::AddOwners { unreachable } => Ok(owners::add_owners(data, unreachable)),
         Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(data, *group, *shard, *node)),
         Command::DropReplica { group, shard, node } => {
             Ok(rebalance::drop_replica(data, *group, *shard, *node))
         }
         Command::MoveShards { moves } => Ok(rebalance::move_shards(data, moves)),
-        Command::FinishMoves { owners: left } => Ok(rebalance::finish_moves(data, left)),
+        Command::FinishMoves { owners } => Ok(rebalance::finish_moves(data, owners)),
         Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(data, *id, *now)),
         Command::DropShard { id, now } => Ok(drop_shard(data, *id, *now)),
         Command::PruneShardGroups { before } => {
@@ -172,8 +163,8 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             }
             Ok(Outcome::default())
         }
-        Command::StartDelete { version, coordinator: asked, target } => {
-            Ok(start_delete(data, *version, *asked, target))
+        Command::StartDelete { version, coordinator, target } => {
+            Ok(start_delete(data, *version, *coordinator, target))
         }
         Command::AcknowledgeDelete { id, done } => {
             if let Some(delete) = data.pending_deletes.iter_mut().find(|delete| delete.id == *id) {

@@ -156,7 +156,7 @@ pub(super) mod tests {
             is_data: true,
             cores: 2,
         };
-        apply(data, &node).expect("a node");
+        apply(data, &node).expect("failed to add the node");
     }
 
     /// Builds a cluster of `nodes` nodes with one shard group and a replication factor of 2.
@@ -172,7 +172,9 @@ pub(super) mod tests {
             shards_per_node: 2,
             unreachable: Vec::new(),
         };
-        [database, group].iter().for_each(|command| drop(apply(&mut data, command).expect("applies")));
+        [database, group]
+            .iter()
+            .for_each(|command| drop(apply(&mut data, command).expect("failed to apply the command")));
         data
     }
 
@@ -186,12 +188,14 @@ pub(super) mod tests {
     fn shards_of_removed_node_get_new_owners() {
         let mut data = cluster(4);
         assert!(!needs_owners(&data, &[]));
-        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("other nodes have replicas");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(3) })
+            .expect("failed to remove a node whose shards have other replicas");
         assert!(data.node(NodeId(3)).is_none() && owners(&data).iter().any(|owners| owners.len() == 1));
         let remaining = [1, 2, 4].map(NodeId);
         assert!(data.live_shards().all(|(group, _)| remaining.contains(&group.type_authority)));
         assert!(needs_owners(&data, &[]) && needs_owners(&data, &[NodeId(4)]));
-        apply(&mut data, &Command::AddOwners { unreachable: vec![NodeId(4)] }).expect("applies");
+        apply(&mut data, &Command::AddOwners { unreachable: vec![NodeId(4)] })
+            .expect("failed to apply the command");
         let joining: Vec<(ShardGroupId, ShardId, NodeId)> = data
             .live_shards()
             .flat_map(|(group, shard)| shard.owners.iter().map(move |owner| (group.id, shard.id, *owner)))
@@ -201,7 +205,8 @@ pub(super) mod tests {
         assert!(!joining.is_empty() && joining.iter().all(|(.., node)| *node != NodeId(4)));
         assert!(owners(&data).iter().all(|owners| owners.len() == 2 && owners[0].0 != owners[1].0));
         for (group, shard, node) in joining {
-            apply(&mut data, &Command::FinishCopy { group, shard, node }).expect("applies");
+            apply(&mut data, &Command::FinishCopy { group, shard, node })
+                .expect("failed to apply the command");
         }
         assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
         assert!(!needs_owners(&data, &[]));
@@ -217,7 +222,7 @@ pub(super) mod tests {
     #[test]
     fn node_with_the_only_replica_cannot_be_removed() {
         let mut data = cluster(2);
-        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("node 1 has replicas");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("failed to remove node 2");
         let error = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
         assert!(error.starts_with("node 1 has the only replica of 2 shards, "), "{error}");
         assert!(apply(&mut data, &Command::RemoveNode { id: NodeId(7) }).is_err());

@@ -14,8 +14,8 @@ use crate::command::{Outcome, ShardMove};
 use crate::data::*;
 use crate::shard_group;
 
-/// Maximum number of concurrent moves. Each move waits until all nodes know of it, and a batch shares that
-/// wait.
+/// Maximum number of concurrent moves. A move waits until all nodes have applied it, so moves are started in
+/// batches that wait only once.
 const CONCURRENT_MOVES_MAX: usize = 16;
 
 /// Plans moves that even out the number of historical shards per node. Returns none while earlier moves are
@@ -67,7 +67,7 @@ fn is_uneven(shard_counts: &BTreeMap<NodeId, usize>) -> bool {
     shard_counts.values().max().zip(shard_counts.values().min()).is_some_and(|(most, least)| most - least > 1)
 }
 
-/// Starts the given moves, skipping any that are no longer possible.
+/// Starts `moves`, skipping any that are no longer possible.
 pub fn move_shards(data: &mut ClusterMeta, moves: &[ShardMove]) -> Outcome {
     let epoch = data.index;
     for ShardMove { group, shard, from, to } in moves {
@@ -167,10 +167,11 @@ mod tests {
             .filter(|(.., owner)| owner.state == OwnerState::Joining)
             .collect();
         for (group, shard, owner) in joining {
-            apply(data, &Command::FinishCopy { group, shard, node: owner.node }).expect("applies");
+            apply(data, &Command::FinishCopy { group, shard, node: owner.node })
+                .expect("failed to apply the command");
         }
         let removable = removable_owners(data, data.index);
-        apply(data, &Command::FinishMoves { owners: removable }).expect("applies");
+        apply(data, &Command::FinishMoves { owners: removable }).expect("failed to apply the command");
     }
 
     #[test]
@@ -184,7 +185,7 @@ mod tests {
                 shards_per_node: 2,
                 unreachable: Vec::new(),
             };
-            apply(&mut data, &group).expect("applies");
+            apply(&mut data, &group).expect("failed to apply the command");
         }
         assert_eq!(plan_moves(&data, &[], FAR_FUTURE), [], "both nodes own every shard");
         add_node(&mut data, 3);
@@ -196,7 +197,7 @@ mod tests {
         );
         for _ in 0..10 {
             let moves = plan_moves(&data, &[], FAR_FUTURE);
-            apply(&mut data, &Command::MoveShards { moves }).expect("applies");
+            apply(&mut data, &Command::MoveShards { moves }).expect("failed to apply the command");
             assert!(
                 data.live_shards().all(|(_, shard)| shard.serving().count() == 2),
                 "every shard keeps two serving replicas"
@@ -204,7 +205,10 @@ mod tests {
             complete_moves(&mut data);
         }
         let held = shard_counts(&data);
-        assert!(held.iter().max() <= held.iter().min().map(|min| min + 1).as_ref(), "{held:?}");
+        assert!(
+            held.iter().max() <= held.iter().min().map(|min| min + 1).as_ref(),
+            "shards per node are uneven: {held:?}"
+        );
         assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
         assert!(
             data.live_shards()
@@ -216,28 +220,35 @@ mod tests {
     fn leaving_owner_stays_if_its_replacement_is_removed() {
         let mut data = cluster(2);
         add_node(&mut data, 3);
-        let (group, shard) =
-            data.live_shards().map(|(group, shard)| (group.id, shard.id)).next().expect("a shard");
+        let (group, shard) = data
+            .live_shards()
+            .map(|(group, shard)| (group.id, shard.id))
+            .next()
+            .expect("the cluster has no shards");
         let moves = vec![ShardMove { group, shard, from: NodeId(1), to: NodeId(3) }];
-        apply(&mut data, &Command::MoveShards { moves }).expect("applies");
+        apply(&mut data, &Command::MoveShards { moves }).expect("failed to apply the command");
         assert_eq!(
             owners(&data)[0],
             [(1, OwnerState::Leaving), (2, OwnerState::Serving), (3, OwnerState::Joining)]
         );
         assert_eq!(removable_owners(&data, data.index), [], "the old owner is still needed");
         let removable = vec![(group, shard, NodeId(1))];
-        apply(&mut data, &Command::FinishMoves { owners: removable }).expect("applies");
-        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("the node holds no sole replica");
+        apply(&mut data, &Command::FinishMoves { owners: removable }).expect("failed to apply the command");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("failed to remove node 3");
         assert_eq!(owners(&data)[0], [(1, OwnerState::Serving), (2, OwnerState::Serving)]);
     }
 
     #[test]
     fn corrupt_replica_is_dropped_only_if_another_exists() {
         let mut data = cluster(2);
-        let (group, shard) =
-            data.live_shards().map(|(group, shard)| (group.id, shard.id)).next().expect("a shard");
+        let (group, shard) = data
+            .live_shards()
+            .map(|(group, shard)| (group.id, shard.id))
+            .next()
+            .expect("the cluster has no shards");
         for (node, remaining) in [(1, vec![2]), (2, vec![2])] {
-            apply(&mut data, &Command::DropReplica { group, shard, node: NodeId(node) }).expect("applies");
+            apply(&mut data, &Command::DropReplica { group, shard, node: NodeId(node) })
+                .expect("failed to apply the command");
             assert_eq!(owners(&data)[0].iter().map(|(node, _)| *node).collect::<Vec<_>>(), remaining);
         }
         assert!(needs_owners(&data, &[]), "the shard needs a new replica");

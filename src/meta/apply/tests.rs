@@ -16,7 +16,7 @@ fn one_node() -> ClusterMeta {
         is_data: true,
         cores: 2,
     };
-    apply(&mut data, &node).expect("node");
+    apply(&mut data, &node).expect("failed to add the node");
     data
 }
 
@@ -32,16 +32,16 @@ fn create_group(data: &mut ClusterMeta, timestamp: i64) -> u64 {
         shards_per_node: 0,
         unreachable: Vec::new(),
     };
-    apply(data, &command).expect("group").id
+    apply(data, &command).expect("failed to create the shard group").id
 }
 
 #[test]
 fn create_database_adds_autogen_and_is_idempotent() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
-    create_db(&mut data, "db").expect("again");
+    create_db(&mut data, "db").expect("failed to apply the create command");
+    create_db(&mut data, "db").expect("repeating CREATE DATABASE failed");
     assert_eq!(data.databases.len(), 1);
-    let policy = data.retention_policy("db", "").expect("default policy");
+    let policy = data.retention_policy("db", "").expect("no default retention policy");
     assert_eq!((policy.name.as_str(), policy.duration, policy.replica_n), ("autogen", 0, 1));
     assert_eq!(policy.shard_group_duration, 7 * 24 * HOUR);
 }
@@ -78,10 +78,10 @@ fn names_that_could_escape_a_directory_are_rejected() {
 #[test]
 fn shard_group_is_created_once_with_a_shard_per_core() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     let first = create_group(&mut data, 0);
     assert_eq!(create_group(&mut data, 1), first);
-    let policy = data.retention_policy("db", "autogen").expect("policy");
+    let policy = data.retention_policy("db", "autogen").expect("retention policy not found");
     assert_eq!(policy.shard_groups[0].shards.len(), 2);
     assert_ne!(create_group(&mut data, 8 * 24 * HOUR), first);
 }
@@ -89,7 +89,7 @@ fn shard_group_is_created_once_with_a_shard_per_core() {
 #[test]
 fn groups_do_not_overlap_after_shard_duration_changes() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     create_group(&mut data, 0);
     let change = RetentionPolicyChange {
         shard_group_duration: Some(30 * 24 * HOUR),
@@ -97,20 +97,20 @@ fn groups_do_not_overlap_after_shard_duration_changes() {
     };
     let alter =
         Command::AlterRetentionPolicy { database: "db".to_owned(), name: "autogen".to_owned(), change };
-    apply(&mut data, &alter).expect("altered");
+    apply(&mut data, &alter).expect("failed to alter the retention policy");
     create_group(&mut data, 10 * 24 * HOUR);
     create_group(&mut data, -10 * 24 * HOUR);
-    let policy = data.retention_policy("db", "autogen").expect("policy");
+    let policy = data.retention_policy("db", "autogen").expect("retention policy not found");
     assert_eq!(policy.shard_groups.len(), 3);
     for pair in policy.shard_groups.windows(2) {
-        assert!(pair[0].end <= pair[1].start, "{pair:?}");
+        assert!(pair[0].end <= pair[1].start, "shard groups overlap: {pair:?}");
     }
 }
 
 #[test]
 fn explicit_group_range_is_clipped_to_existing_groups() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     let mut create_range = |start: i64, end: i64| {
         let command = Command::CreateShardGroupWithRange {
             database: "db".to_owned(),
@@ -118,8 +118,8 @@ fn explicit_group_range_is_clipped_to_existing_groups() {
             time: TimeRange::new(start, end),
             shards_per_node: 1,
         };
-        let id = ShardGroupId(apply(&mut data, &command).expect("a group").id);
-        let group = data.live_group(id).expect("the group is live");
+        let id = ShardGroupId(apply(&mut data, &command).expect("failed to create the shard group").id);
+        let group = data.live_group(id).expect("shard group not found");
         (id.0, group.start, group.end)
     };
     assert_eq!(create_range(100, 200), (1, 100, 200));
@@ -131,7 +131,7 @@ fn explicit_group_range_is_clipped_to_existing_groups() {
 #[test]
 fn retention_policy_durations_are_validated() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     let create_policy = |data: &mut ClusterMeta, duration, group_duration| {
         let spec = RetentionPolicySpec {
             name: "rp".to_owned(),
@@ -143,17 +143,18 @@ fn retention_policy_durations_are_validated() {
     };
     assert_eq!(create_policy(&mut data, 60, None), Err(MetaError::RetentionPolicyDurationTooLow));
     assert_eq!(create_policy(&mut data, 2 * HOUR, Some(3 * HOUR)), Err(MetaError::IncompatibleDurations));
-    create_policy(&mut data, 2 * HOUR, None).expect("created");
-    create_policy(&mut data, 2 * HOUR, None).expect("the same again");
+    create_policy(&mut data, 2 * HOUR, None).expect("failed to apply the create command");
+    create_policy(&mut data, 2 * HOUR, None).expect("repeating CREATE RETENTION POLICY failed");
     assert_eq!(create_policy(&mut data, 3 * HOUR, None), Err(MetaError::RetentionPolicyExists));
 }
 
 #[test]
 fn drop_database_returns_the_dropped_shards() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     create_group(&mut data, 0);
-    let outcome = apply(&mut data, &Command::DropDatabase { name: "db".to_owned() }).expect("dropped");
+    let outcome = apply(&mut data, &Command::DropDatabase { name: "db".to_owned() })
+        .expect("failed to apply the drop command");
     assert_eq!(outcome.dropped_shards.len(), 2);
     assert_eq!(data.live_shards().count(), 0);
 }
@@ -161,7 +162,7 @@ fn drop_database_returns_the_dropped_shards() {
 #[test]
 fn dropping_a_continuous_query_removes_its_progress() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     let database = data.databases[0].id;
     let run = |name: &str| ContinuousQueryRun {
         database,
@@ -175,13 +176,13 @@ fn dropping_a_continuous_query_removes_its_progress() {
         name: "cq".to_owned(),
         query: "CREATE".to_owned(),
     };
-    apply(&mut data, &create_query).expect("created");
+    apply(&mut data, &create_query).expect("failed to apply the create command");
     let record = Command::RecordContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
-    apply(&mut data, &record).expect("recorded");
-    apply(&mut data, &record).expect("recorded again");
+    apply(&mut data, &record).expect("failed to record the runs");
+    apply(&mut data, &record).expect("failed to record the runs again");
     assert_eq!(data.continuous_query_runs, vec![run("cq")]);
     let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
-    apply(&mut data, &drop).expect("dropped");
+    apply(&mut data, &drop).expect("failed to apply the drop command");
     assert_eq!(data.continuous_query_runs, vec![]);
 }
 
@@ -197,16 +198,17 @@ fn type_authority_moves_to_a_reachable_owner() {
             is_data: true,
             cores: 1,
         };
-        apply(&mut data, &node).expect("node");
+        apply(&mut data, &node).expect("failed to add the node");
     }
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     let id = ShardGroupId(create_group(&mut data, 0));
     let mut move_authority = |unreachable: &[u64]| {
         let unreachable = unreachable.iter().copied().map(NodeId).collect();
-        apply(&mut data, &Command::MoveTypeAuthority { group: id, unreachable }).expect("moved");
-        data.live_group(id).expect("a group").type_authority.0
+        apply(&mut data, &Command::MoveTypeAuthority { group: id, unreachable })
+            .expect("failed to move the type authority");
+        data.live_group(id).expect("shard group not found").type_authority.0
     };
-    assert_eq!(move_authority(&[]), 2, "the second of three");
+    assert_eq!(move_authority(&[]), 2, "group 1 starts with the second of three owners");
     assert_eq!(move_authority(&[3]), 2);
     assert_eq!(move_authority(&[2]), 3);
     assert_eq!(move_authority(&[2, 3]), 1);
@@ -216,10 +218,11 @@ fn type_authority_moves_to_a_reachable_owner() {
 #[test]
 fn dropped_shard_keeps_its_position_with_a_new_id() {
     let mut data = one_node();
-    create_db(&mut data, "db").expect("created");
+    create_db(&mut data, "db").expect("failed to apply the create command");
     create_group(&mut data, 0);
-    apply(&mut data, &Command::DropShard { id: ShardId(1), now: 5 }).expect("dropped");
-    let policy = data.retention_policy("db", "").expect("policy");
+    apply(&mut data, &Command::DropShard { id: ShardId(1), now: 5 })
+        .expect("failed to apply the drop command");
+    let policy = data.retention_policy("db", "").expect("retention policy not found");
     let shards = &policy.shard_groups[0].shards;
     assert_eq!((shards[0].id, shards[1].id), (ShardId(3), ShardId(2)));
     assert_eq!(shards[0].epoch, data.index, "writers to the old shard must see a new epoch");

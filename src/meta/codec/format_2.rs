@@ -23,7 +23,7 @@ pub struct State {
     continuous_query_runs: Vec<ContinuousQueryRun>,
 }
 
-/// A pending delete of a single-node server, which abandons it at the next startup.
+/// A pending delete in format 2. It is discarded at the next startup.
 struct Delete {
     id: u64,
     target: DeleteTarget,
@@ -168,8 +168,8 @@ mod tests {
     use super::*;
     use crate::Command;
 
-    /// Metadata written by the last format 2 release after applying [`commands`], except those added later,
-    /// and the `CreateShardGroup` in the test below.
+    /// Metadata written by the last format 2 release. It is the state after applying the [`commands`] that
+    /// existed in that release, followed by the `CreateShardGroup` in the test below.
     const FORMAT_2_HEX: &str = "\
         020c63010103683a3103683a3201010201020264620272700203076175746f67656e008080c892ff839302010102ffff\
         e7beb6ef758080e0d3c8949d010003030101040101050101000402727080808a978ca3038080c58bc6d101010101ffff\
@@ -180,14 +180,16 @@ mod tests {
 
     fn format_2_bytes() -> Vec<u8> {
         let digits = FORMAT_2_HEX.as_bytes().chunks(2);
-        let byte =
-            |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).expect("text"), 16).expect("hex");
+        let byte = |pair: &[u8]| {
+            u8::from_str_radix(std::str::from_utf8(pair).expect("the text is not UTF-8"), 16)
+                .expect("invalid hex digits")
+        };
         digits.map(byte).collect()
     }
 
     #[test]
     fn format_2_decodes_as_a_single_node_cluster() {
-        let data = decode_data(&format_2_bytes()).expect("opens");
+        let data = decode_data(&format_2_bytes()).expect("failed to decode format 2");
         let mut expected = ClusterMeta::default();
         let is_newer = |one: &&Command| {
             matches!(
@@ -199,7 +201,7 @@ mod tests {
             )
         };
         for command in commands().iter().filter(|one| !is_newer(one)) {
-            apply(&mut expected, command).expect("applies");
+            apply(&mut expected, command).expect("failed to apply the command");
         }
         let group = Command::CreateShardGroup {
             database: "db".to_owned(),
@@ -208,7 +210,7 @@ mod tests {
             shards_per_node: 3,
             unreachable: Vec::new(),
         };
-        apply(&mut expected, &group).expect("applies");
+        apply(&mut expected, &group).expect("failed to apply the command");
         // Format 2 has no epochs.
         for policy in &mut Arc::make_mut(&mut expected.databases[0]).retention_policies {
             for group in &mut Arc::make_mut(policy).shard_groups {
@@ -223,7 +225,7 @@ mod tests {
     #[test]
     fn format_1_has_no_continuous_query_runs() {
         let mut data = ClusterMeta::default();
-        apply(&mut data, &Command::Bootstrap { cluster_id: 7 }).expect("applies");
+        apply(&mut data, &Command::Bootstrap { cluster_id: 7 }).expect("failed to apply the command");
         // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero.
         assert_eq!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(data.clone()));
         assert_eq!(decode_data(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(data));
@@ -261,7 +263,10 @@ mod tests {
     fn truncated_metadata_is_rejected() {
         let bytes = format_2_bytes();
         for length in 0..bytes.len() {
-            assert!(decode_data(&bytes[..length]).is_err(), "{length} bytes");
+            assert!(
+                decode_data(&bytes[..length]).is_err(),
+                "metadata truncated to {length} bytes was accepted"
+            );
         }
     }
 }

@@ -271,7 +271,7 @@ pub(super) mod tests {
         let mut data = ClusterMeta::default();
         for command in commands() {
             assert_eq!(decode_command(&encode_command(&command)), Ok(command.clone()));
-            apply(&mut data, &command).expect("applies");
+            apply(&mut data, &command).expect("failed to apply the command");
         }
         assert_eq!(decode_data(&encode_data(&data)), Ok(data));
     }

@@ -37,8 +37,8 @@ const HEARTBEAT_TICKS: usize = 2;
 /// How long a leader that is shutting down waits for the leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limits on the applied entries that are retained after a snapshot, so that briefly absent members can catch
-/// up.
+/// Limits on the applied entries that are retained after a snapshot, so that members that were down briefly
+/// can catch up from the log.
 const RETAINED_ENTRIES_MAX: usize = 1_000;
 const RETAINED_BYTES_MAX: usize = 256 * 1024;
 
@@ -194,9 +194,9 @@ impl<D: Disk> Driver<D> {
             }
             self.publish_status();
             if self.may_stop() {
-                let closed = self.store.close().await;
-                if let Some((done, _)) = self.stop.take() {
-                    let _ = done.send(closed);
+                let result = self.store.close().await;
+                if let Some((reply, _)) = self.stop.take() {
+                    let _ = reply.send(result);
                 }
                 return;
             }
@@ -222,10 +222,8 @@ impl<D: Disk> Driver<D> {
         while let Ok(input) = self.inbox.try_recv() {
             self.handle_input(input);
         }
-        while let Ok(DeliveryReport { member, is_snapshot: is_state, is_delivered: has_arrived }) =
-            self.deliveries.1.try_recv()
-        {
-            match (is_state, has_arrived) {
+        while let Ok(DeliveryReport { member, is_snapshot, is_delivered }) = self.deliveries.1.try_recv() {
+            match (is_snapshot, is_delivered) {
                 (true, true) => self.raw.report_snapshot(member, SnapshotStatus::Finish),
                 (true, false) => self.raw.report_snapshot(member, SnapshotStatus::Failure),
                 (false, true) => {}
@@ -279,13 +277,13 @@ impl<D: Disk> Driver<D> {
 
     fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Propose { reply: answer, .. } if self.has_failed() => {
+            Input::Propose { reply, .. } if self.has_failed() => {
                 let error = self.shared.fatal_error.borrow().clone().unwrap_or(Error::Closed);
-                let _ = answer.send(ProposalResult::unavailable(error));
+                let _ = reply.send(ProposalResult::unavailable(error));
             }
-            Input::Propose { command, reply: answer } => {
+            Input::Propose { command, reply } => {
                 let now_ns = self.now_ns();
-                self.proposals.add(command, answer, now_ns);
+                self.proposals.add(command, reply, now_ns);
             }
             Input::Forwarded(proposal) => {
                 self.campaign_if_only_voter();
@@ -295,7 +293,7 @@ impl<D: Disk> Driver<D> {
                 }
             }
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
-            Input::Stop(done) => self.stop = Some((done, self.now_ns())),
+            Input::Stop(reply) => self.stop = Some((reply, self.now_ns())),
         }
     }
 
@@ -462,8 +460,8 @@ impl<D: Disk> Driver<D> {
         self.shared.is_applying.set(false);
         self.raw.advance_apply_to(self.applied);
         if self.is_leader() && self.raw.raft.prs().get(self.shared.member).is_none() {
-            // The library keeps a removed leader in office, where it commits nothing and panics on the next
-            // response.
+            // The library lets a removed leader remain leader, but it can then commit nothing and panics on
+            // the next response.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, 0);
         }
@@ -625,8 +623,8 @@ impl<D: Disk> Driver<D> {
         has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership()
     }
 
-    /// Handles a failed iteration. A full disk or a lack of file descriptors may be temporary, so Raft
-    /// restarts from the persisted state and discards the rest. Any other error is fatal.
+    /// Handles a failed iteration. Running out of disk space or file descriptors may be temporary, so Raft
+    /// restarts from the persisted state and discards unpersisted changes. Any other error is fatal.
     fn handle_error(&mut self, error: Error) {
         if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
             return self.halt(error);

@@ -103,7 +103,7 @@ pub fn next_action(
     if !members.voters_outgoing.is_empty() {
         return MembershipAction::Nothing;
     }
-    let assign = |member: u64, assign| MemberChange { member, node: node_of(member), role: assign };
+    let assign = |member: u64, role| MemberChange { member, node: node_of(member), role };
     let newcomer =
         peers.iter().find(|peer| !voters.contains(&peer.member) && !learners.contains(&peer.member));
     if let Some(peer) = newcomer {
@@ -224,7 +224,7 @@ mod tests {
             MembershipAction::Change(changes) => changes,
             other => panic!("{other:?}"),
         };
-        let change = |member, seat| MemberChange { member, node: NodeId(2), role: seat };
+        let change = |member, role| MemberChange { member, node: NodeId(2), role };
         assert_eq!(next(&members(&[11, 12, 13], &[])), [change(22, MemberRole::Learner)]);
         let swap = next(&members(&[11, 12, 13], &[22]));
         assert_eq!(swap, [change(22, MemberRole::Voter), change(12, MemberRole::Removed)]);

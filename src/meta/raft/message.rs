@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn messages_round_trip_and_truncated_ones_are_rejected() {
         for message in [append(), snapshot()] {
-            let bytes = encode_message(&message).expect("not a local message type");
+            let bytes = encode_message(&message).expect("failed to encode the message");
             assert_eq!(decode_message(&bytes, 2), Ok(message));
             for length in 0..bytes.len() {
                 assert!(decode_message(&bytes[..length], 2).is_err());
@@ -269,7 +269,7 @@ mod tests {
         let is_rejected = |change: fn(&mut Message)| {
             let mut message = append();
             change(&mut message);
-            decode_message(&encode_message(&message).expect("not a local message type"), 2).is_err()
+            decode_message(&encode_message(&message).expect("failed to encode the message"), 2).is_err()
         };
         assert!(!is_rejected(|_| ()));
         assert!(is_rejected(|message| message.to = 3));
@@ -280,7 +280,9 @@ mod tests {
         assert!(is_rejected(|message| message.entries[1].index = 10), "a gap between the entries");
         let mut snapshot = snapshot();
         snapshot.mut_snapshot().mut_metadata().mut_conf_state().learners = vec![1];
-        assert!(decode_message(&encode_message(&snapshot).expect("not a local type"), 2).is_err());
+        assert!(
+            decode_message(&encode_message(&snapshot).expect("failed to encode the message"), 2).is_err()
+        );
         let mut local = append();
         local.set_msg_type(MessageType::MsgHup);
         assert_eq!(encode_message(&local), None);

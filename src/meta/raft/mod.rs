@@ -142,12 +142,12 @@ impl MetaStore {
             runtime: runtime.clone(),
         });
         let (inbox, inputs) = flume::unbounded();
-        let (updates, applied) = flume::unbounded();
-        let driver = Driver::new(store, state, log, Rc::clone(&shared), inputs, updates)?;
+        let (update_sender, updates) = flume::unbounded();
+        let driver = Driver::new(store, state, log, Rc::clone(&shared), inputs, update_sender)?;
         // Discard the updates from replay, because callers start from the current state.
-        drop(applied.drain());
+        drop(updates.drain());
         runtime.spawn(Priority::Control, driver.run());
-        Ok((Self { shared, inbox, updates: applied }, report))
+        Ok((Self { shared, inbox, updates }, report))
     }
 
     /// Returns the current metadata.
@@ -199,8 +199,8 @@ impl MetaStore {
         result.recv_async().await.unwrap_or_else(|_| ProposalResult::unavailable("closed"))
     }
 
-    /// Waits briefly until the other nodes have applied `index`. They are known to have applied `known`
-    /// already.
+    /// Waits briefly until the other nodes have applied `index`. `applied_index` is an index that they have
+    /// all applied already.
     pub async fn wait_applied(&self, index: u64, known: u64) {
         let members = self.current().nodes.iter().map(|node| node.id).collect();
         self.shared.transport.wait_applied(members, index, known).await;

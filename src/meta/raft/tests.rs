@@ -134,14 +134,14 @@ impl World {
         let link = Rc::new(SimTransport { net: Rc::clone(&self.net), from: node, incarnation });
         let mode = if node == NodeId(1) { StartMode::Bootstrap } else { StartMode::Join };
         let opened = MetaStore::open(disk, "meta", mode, link, self.runtime()).await;
-        let (store, _) = opened.expect("the journal opens after a fault");
-        let applied = store.updates();
+        let (store, _) = opened.expect("failed to open the journal after a fault");
+        let updates = store.updates();
         record_state(&self.history, node, store.current());
         self.net.nodes.borrow_mut().insert(node, (incarnation, store));
         let history = Rc::clone(&self.history);
         self.runtime().spawn(Priority::Control, async move {
-            while let Ok(applied) = applied.recv_async().await {
-                record_state(&history, node, applied.data);
+            while let Ok(update) = updates.recv_async().await {
+                record_state(&history, node, update.data);
             }
         });
     }
@@ -149,7 +149,7 @@ impl World {
     fn stop(&self, node: NodeId, is_power_failure: bool) {
         self.net.nodes.borrow_mut().remove(&node);
         let mut disks = self.disks.borrow_mut();
-        let disk = disks.get_mut(&node).expect("the node has a disk");
+        let disk = disks.get_mut(&node).expect("the node has no disk");
         *disk = if is_power_failure { disk.crash() } else { disk.kill() };
     }
 
@@ -255,7 +255,7 @@ impl World {
         }
         let converge = async {
             for node in (1..=nodes).map(NodeId) {
-                let store = self.node(node).expect("node is up");
+                let store = self.node(node).expect("the node is down");
                 while store.propose(marked_command("last")).await.outcome.is_err() {}
             }
             loop {
@@ -290,7 +290,7 @@ impl World {
         if let Some(violation) = &history.violation {
             return Err(violation.clone());
         }
-        let data = self.node(NodeId(1)).expect("node is up").current();
+        let data = self.node(NodeId(1)).expect("the node is down").current();
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         for delete in &data.pending_deletes {
             let names = delete.target.measurements.as_ref();
@@ -383,7 +383,7 @@ fn permanently_failed_voter_is_replaced() {
         world.runtime().sleep(Duration::from_secs(40)).await;
         // This leaves only one of the three original voters.
         world.stop(NodeId(3), true);
-        let first = world.node(NodeId(1)).expect("node is up");
+        let first = world.node(NodeId(1)).expect("the node is down");
         assert!(first.propose(marked_command("decided")).await.outcome.is_ok());
         world.net.nodes.borrow_mut().clear();
     });
@@ -395,12 +395,12 @@ fn stopping_leader_transfers_leadership_immediately() {
     let handle = simulation.clone();
     simulation.block_on(async move {
         let world = stable_cluster(&handle, 3).await;
-        let leader = world.node(NodeId(1)).expect("node is up");
+        let leader = world.node(NodeId(1)).expect("the node is down");
         assert_eq!(leader.leader(), Leader::Local);
-        leader.close().await.expect("closed");
+        leader.close().await.expect("failed to close the meta store");
         world.net.nodes.borrow_mut().remove(&NodeId(1));
         let since_ms = world.runtime().monotonic_ms();
-        let second = world.node(NodeId(2)).expect("node is up");
+        let second = world.node(NodeId(2)).expect("the node is down");
         assert!(second.propose(marked_command("decided")).await.outcome.is_ok());
         let elapsed_ms = world.runtime().monotonic_ms() - since_ms;
         assert!(elapsed_ms < 300, "the leadership transfer took {elapsed_ms} ms");
@@ -414,20 +414,22 @@ fn leader_with_a_slow_disk_returns_no_stale_read_index() {
     let handle = simulation.clone();
     simulation.block_on(async move {
         let world = stable_cluster(&handle, 3).await;
-        let (leader, second) =
-            (world.node(NodeId(1)).expect("node is up"), world.node(NodeId(2)).expect("node is up"));
+        let (leader, second) = (
+            world.node(NodeId(1)).expect("the node is down"),
+            world.node(NodeId(2)).expect("the node is down"),
+        );
         let disk = world.disks.borrow()[&NodeId(1)].clone();
         let before = disk.changes();
         assert!(second.propose(marked_command("one")).await.outcome.is_ok());
         world.runtime().sleep(Duration::from_secs(1)).await;
-        // The second half of the leader's writes persists the commit index, which followers already know by
-        // then.
+        // The second half of the leader's disk writes persists the commit index. The followers have already
+        // received that index by then.
         let changes = disk.changes() - before;
         disk.stop_at_change(disk.changes() + changes / 2, StopMode::Hangs);
         let result = second.propose(marked_command("two")).await;
         assert!(result.outcome.is_ok() && leader.current().index < result.index);
         let read_index = leader.read_index(Duration::from_millis(100)).await;
-        assert!(read_index.is_none_or(|index| index >= result.index), "{read_index:?}");
+        assert!(read_index.is_none_or(|index| index >= result.index), "stale read index: {read_index:?}");
         world.net.nodes.borrow_mut().clear();
     });
 }
@@ -443,7 +445,7 @@ fn only_voter_persists_its_term_before_sending_messages() {
         let [voter_disk, learner_disk] = [1, 2].map(|node| world.disks.borrow()[&NodeId(node)].clone());
         voter_disk.pause();
         let before = learner_disk.changes();
-        let voter = world.node(NodeId(1)).expect("node is up");
+        let voter = world.node(NodeId(1)).expect("the node is down");
         let mut proposal = std::pin::pin!(voter.propose(marked_command("decided")));
         assert!(world.runtime().timeout(Duration::from_secs(1), &mut proposal).await.is_none());
         assert_eq!(learner_disk.changes(), before);

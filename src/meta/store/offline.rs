@@ -22,7 +22,7 @@ pub struct OfflineMeta {
     pub error: Option<Error>,
 }
 
-/// Reads the journal in `folder`.
+/// Reads the journal in `dir`.
 pub async fn read<D: Disk>(disk: D, dir: &str) -> OfflineMeta {
     let (mut replayed, mut result) = (ReplayState::default(), OfflineMeta::default());
     result.error = replay_journal(disk, dir, &mut replayed, &mut result.report).await.err();

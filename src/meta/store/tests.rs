@@ -33,12 +33,12 @@ fn acknowledged_commands_survive_a_power_failure() {
     let (simulation, disk) = (Simulation::new(1), SimDisk::new(1));
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
-        let (store, _) = open(store_disk, &runtime).await.expect("opens");
+        let (store, _) = open(store_disk, &runtime).await.expect("failed to open the meta store");
         for at in 0..40 {
-            store.propose(create(&format!("db{at}"))).await.outcome.expect("proposed");
+            store.propose(create(&format!("db{at}"))).await.outcome.expect("the proposal failed");
         }
     });
-    let (data, _) = reopen(&simulation, disk.crash()).expect("opens");
+    let (data, _) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
     assert_eq!(data.databases.len(), 40);
 }
 
@@ -47,17 +47,17 @@ fn snapshot_replaces_earlier_entries() {
     let (simulation, disk) = (Simulation::new(2), SimDisk::new(2));
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
-        let (store, _) = open(store_disk, &runtime).await.expect("opens");
+        let (store, _) = open(store_disk, &runtime).await.expect("failed to open the meta store");
         for at in 0..ENTRIES_MAX + 10 {
             let command =
                 if at % 2 == 0 { create("db") } else { Command::DropDatabase { name: "db".into() } };
-            store.propose(command).await.outcome.expect("proposed");
+            store.propose(command).await.outcome.expect("the proposal failed");
         }
-        store.propose(create("last")).await.outcome.expect("proposed");
+        store.propose(create("last")).await.outcome.expect("the proposal failed");
     });
-    let (data, report) = reopen(&simulation, disk.crash()).expect("opens");
+    let (data, report) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
     assert_eq!(data.databases.len(), 1);
-    assert!(report.records < 20, "{report:?}");
+    assert!(report.records < 20, "the snapshot did not replace earlier records: {report:?}");
 }
 
 #[test]
@@ -65,12 +65,15 @@ fn rejected_command_changes_nothing_and_the_next_succeeds() {
     let (simulation, disk) = (Simulation::new(3), SimDisk::new(3));
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
-        let (store, _) = open(store_disk, &runtime).await.expect("opens");
+        let (store, _) = open(store_disk, &runtime).await.expect("failed to open the meta store");
         assert_eq!(store.propose(create("..")).await.outcome, Err(MetaError::InvalidName));
         assert_eq!(*store.current(), ClusterMeta::default());
-        store.propose(create("db")).await.outcome.expect("proposed");
+        store.propose(create("db")).await.outcome.expect("the proposal failed");
     });
-    assert_eq!(reopen(&simulation, disk.crash()).expect("opens").0.databases.len(), 1);
+    assert_eq!(
+        reopen(&simulation, disk.crash()).expect("failed to open the meta store").0.databases.len(),
+        1
+    );
 }
 
 #[test]
@@ -78,18 +81,21 @@ fn commands_rejected_on_a_full_disk_are_never_applied() {
     let (simulation, disk) = (Simulation::new(4), SimDisk::new(4));
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
-        let (store, _) = open(store_disk.clone(), &runtime).await.expect("opens");
-        store.propose(create("first")).await.outcome.expect("proposed");
+        let (store, _) = open(store_disk.clone(), &runtime).await.expect("failed to open the meta store");
+        store.propose(create("first")).await.outcome.expect("the proposal failed");
         store_disk.set_capacity(Some(store_disk.used_bytes()));
         for at in 0..3 {
             let full = store.propose(create(&format!("refused{at}"))).await;
             assert!(matches!(full.outcome, Err(MetaError::Unavailable(_))), "{full:?}");
         }
         store_disk.set_capacity(None);
-        store.propose(create("last")).await.outcome.expect("proposed");
+        store.propose(create("last")).await.outcome.expect("the proposal failed");
         assert_eq!(store.current().databases.len(), 2);
     });
-    assert_eq!(reopen(&simulation, disk.crash()).expect("opens").0.databases.len(), 2);
+    assert_eq!(
+        reopen(&simulation, disk.crash()).expect("failed to open the meta store").0.databases.len(),
+        2
+    );
 }
 
 #[test]
@@ -108,15 +114,15 @@ fn legacy_journal_opens_and_accepts_new_commands() {
     }
     let disk = disk.kill();
     let files = disk.files();
-    assert_eq!(reopen(&simulation, disk.clone()).expect("opens").0, data);
+    assert_eq!(reopen(&simulation, disk.clone()).expect("failed to open the meta store").0, data);
     assert_eq!(disk.files(), files, "opening must not write");
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
-        let (store, _) = open(store_disk, &runtime).await.expect("opens");
+        let (store, _) = open(store_disk, &runtime).await.expect("failed to open the meta store");
         let result = store.propose(create("new")).await;
         assert!(result.outcome.is_ok() && result.index > data.index);
     });
-    let (reopened, report) = reopen(&simulation, disk.crash()).expect("opens");
+    let (reopened, report) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
     assert_eq!((reopened.database("new").is_some(), report.records), (true, 2));
 }
 
@@ -221,7 +227,7 @@ fn bit_flips_are_reported_as_corruption_or_a_torn_tail() {
                 }
             }
         }
-        assert!(rejected > 2000, "only {rejected} rejected");
+        assert!(rejected > 2000, "only {rejected} bit flips were rejected");
         assert_eq!(torn > 0, !is_closed, "closed {is_closed}: {torn} reported as torn");
     }
 }
@@ -241,7 +247,7 @@ fn truncation_is_reported_unless_at_a_record_boundary() {
             if in_block > used_len(block) + 1 && in_block + 1 < BLOCK_BYTES {
                 continue;
             }
-            let case = format!("{path}, cut to {length}");
+            let case = format!("{path}, truncated to {length} bytes");
             match recover_with_file(&simulation, &files, path, bytes[..length].to_vec(), &states, &case) {
                 Recovery::SilentLoss => assert!(*path == newest && in_block == 0, "{case}: silent loss"),
                 Recovery::Complete => assert!(length + BLOCK_BYTES > bytes.len(), "{case}: not detected"),
