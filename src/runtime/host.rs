@@ -307,7 +307,7 @@ mod tests {
             deprioritize_thread();
             (before, (allowed_cpus(), nice()))
         });
-        let ((cpus, nice), after) = thread.join().expect("it ended");
+        let ((cpus, nice), after) = thread.join().expect("the test thread panicked");
         assert_eq!(cpus, [first]);
         assert_eq!(after, (all, nice.max(AUXILIARY_NICE)));
     }

@@ -177,9 +177,8 @@ impl Runtime {
         self.0.begin_query(Box::pin(task), Box::new(should_detach)).await;
     }
 
-    /// Returns whether the core is running only short queries. Running queries inline and spinning only pay
-    /// off in that case. With writes or long queries, each part of a query has to wait for a time slice
-    /// anyway.
+    /// Returns whether the core is running only short queries. Running queries inline and spinning only help
+    /// in that case. With writes or long queries, each part of a query has to wait for a time slice anyway.
     #[inline]
     pub fn is_lightly_loaded(&self) -> bool {
         self.0.is_lightly_loaded()

@@ -187,13 +187,13 @@ mod tests {
 
     #[test]
     fn state_round_trips_and_bad_files_are_ignored() {
-        let dir = tempfile::tempdir().expect("temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = dir.path().join("clock");
         assert_eq!(read(&path), ClockState::default());
         let state = ClockState { time_ns: Some(7), distrusted_ns: 5, uptime_ns: 0 };
-        save(&path, &state).expect("saved");
+        save(&path, &state).expect("failed to save the clock state");
         assert_eq!(read(&path), state);
-        fs::write(&path, "7").expect("truncated");
+        fs::write(&path, "7").expect("failed to truncate the clock file");
         assert_eq!(read(&path), ClockState::default());
     }
 }

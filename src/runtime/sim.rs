@@ -58,7 +58,7 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        let mut ready = self.ready.lock().expect("one thread: never poisoned");
+        let mut ready = self.ready.lock().expect("BUG: the ready queue mutex is poisoned");
         if !ready.contains(&self.id) {
             ready.push(self.id);
         }
@@ -118,7 +118,7 @@ impl Simulation {
     fn step(&self) -> bool {
         let inner = &self.0;
         let chosen = {
-            let mut ready = inner.ready.lock().expect("one thread: never poisoned");
+            let mut ready = inner.ready.lock().expect("BUG: the ready queue mutex is poisoned");
             if ready.is_empty() {
                 None
             } else {
@@ -148,7 +148,7 @@ impl Simulation {
         }
         let id = self.allocate_id();
         self.0.tasks.borrow_mut().insert(id, (machine, task));
-        self.0.ready.lock().expect("one thread: never poisoned").push(id);
+        self.0.ready.lock().expect("BUG: the ready queue mutex is poisoned").push(id);
     }
 
     fn allocate_id(&self) -> u64 {
@@ -293,9 +293,9 @@ mod tests {
     #[test]
     fn seed_determines_task_order_and_time_is_virtual() {
         assert_eq!(trace(7), trace(7));
-        assert!((0..20).any(|seed| trace(seed) != trace(7)), "the seed chooses the order");
+        assert!((0..20).any(|seed| trace(seed) != trace(7)), "the task order does not depend on the seed");
         let last = trace(3).last().copied().unwrap();
-        assert_eq!(last.1, 60, "time jumps to the timers");
+        assert_eq!(last.1, 60, "virtual time did not advance to the last timer");
     }
 
     #[test]

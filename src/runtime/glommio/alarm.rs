@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use glommio::timer::Timer;
 
-/// Ratio between the delays of consecutive timers. They are spread out because one pause of the machine can
-/// use up several timers.
+/// Ratio between the delays of consecutive timers. The delays are spread out because several timers can
+/// expire during one pause of the machine.
 const BACKOFF_FACTOR: u32 = 10;
 
 /// A set of timers that stay armed until they fire or are reset.

@@ -32,8 +32,8 @@ pub struct Heartbeat {
 
 impl Heartbeat {
     pub fn new() -> Rc<Self> {
-        let (idle, waiting, wakes) = Default::default();
-        Rc::new(Self { started: Instant::now(), idle_beats: idle, waiting, wakes })
+        let (idle_beats, waiting, wakes) = Default::default();
+        Rc::new(Self { started: Instant::now(), idle_beats, waiting, wakes })
     }
 
     /// Records that the core has work again after a pause.

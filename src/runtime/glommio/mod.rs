@@ -279,8 +279,8 @@ fn helper() -> &'static flume::Sender<Work> {
     })
 }
 
-/// Spawns a thread, pinned to `cpu` if given, that runs the future returned by `main` to completion.
-/// `memlock_bytes` is this core's share of the locked memory limit.
+/// Spawns a thread that runs the future returned by `main` to completion. The thread is pinned to `cpu`, if
+/// set. `memlock_bytes` is this core's share of the locked memory limit.
 pub fn start_core<F, T>(
     core: usize,
     cpu: Option<usize>,
@@ -401,7 +401,8 @@ mod tests {
                 for core in 0..20 {
                     let started = started.clone();
                     let main = move |_| async move { started.send(core) };
-                    start_core(core, Some(0), IO_MEMORY_BYTES_MIN, 1, main).expect("started");
+                    start_core(core, Some(0), IO_MEMORY_BYTES_MIN, 1, main)
+                        .expect("failed to start the core");
                 }
                 (0..20).any(|_| all_started.recv_timeout(Duration::from_secs(20)).is_err())
             });
@@ -423,11 +424,12 @@ mod tests {
                     let is_disturbed = work_briefly().await;
                     let still = queue();
                     work(SHORT_QUERY_MAX * 2).await;
-                    request_sender.send_async(20).await.expect("the other thread is running");
-                    let response = responses.recv_async().await.expect("the other thread responds");
+                    request_sender.send_async(20).await.expect("the responder thread has exited");
+                    let response =
+                        responses.recv_async().await.expect("the responder thread sent no response");
                     (is_disturbed, (first == still, first == queue(), response))
                 });
-                let (is_disturbed, found) = found.await.expect("it ran");
+                let (is_disturbed, found) = found.await.expect("the query task was dropped");
                 if !is_disturbed {
                     return found;
                 }
@@ -436,9 +438,9 @@ mod tests {
         let other = std::thread::spawn(move || {
             requests.iter().try_for_each(|number| response_sender.send(number + 1))
         });
-        let found = core.expect("started").join().expect("ended");
+        let found = core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(found, (true, false, 21));
-        assert!(other.join().expect("no panic").is_ok());
+        assert!(other.join().expect("the responder thread panicked").is_ok());
     }
 
     #[test]
@@ -460,7 +462,7 @@ mod tests {
                 }
             });
         });
-        core.expect("started").join().expect("ended");
+        core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(was_dropped.try_recv(), Ok(()));
     }
 
@@ -474,7 +476,7 @@ mod tests {
             });
             futures_lite::future::poll_once(slow_call).await;
         });
-        core.expect("started").join().expect("ended");
+        core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(is_done.try_recv(), Ok(()), "the blocking thread panics if its executor is gone");
     }
 
@@ -496,7 +498,7 @@ mod tests {
             });
             found.await
         });
-        let found = core.expect("started").join().expect("ended");
+        let found = core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(found, Some((false, true, Some(false))));
     }
 
@@ -536,7 +538,7 @@ mod tests {
             });
             found.recv_async().await.ok()
         });
-        let found = core.expect("started").join().expect("ended");
+        let found = core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(found, Some([Some(true), None, Some(false)]));
     }
 
@@ -560,9 +562,9 @@ mod tests {
                 let _ = response_sender.send(wait);
             }
         });
-        let found = core.expect("started").join().expect("ended");
+        let found = core.expect("failed to start the core").join().expect("the core panicked");
         assert_eq!(found, [Some(Duration::ZERO), Some(SPIN_WAIT_MAX / 2), Some(SPIN_WAIT_MAX * 20), None]);
-        other.join().expect("no panic");
+        other.join().expect("the responder thread panicked");
     }
 
     #[test]
@@ -585,7 +587,11 @@ mod tests {
             });
             found.await
         });
-        let slice = core.expect("started").join().expect("ended").expect("it ran");
+        let slice = core
+            .expect("failed to start the core")
+            .join()
+            .expect("the core panicked")
+            .expect("the query task was dropped");
         assert!(slice < DEFAULT_SLICE * 2, "a quarter of the time slices are longer than {slice:?}");
     }
 }
