@@ -188,16 +188,9 @@ impl Node<'_> {
         let config = self.config;
         let (certificates, access) = (Certificates::read(config)?, rpc_listener::access(config)?);
         let (mut sockets, address) = sockets::bind(config, cores)?;
-        let (node_sockets, node_address) = rpc_listener::bind(config, &access, cores);
+        let (node_sockets, node_address) = rpc_listener::bind(config, &access, cores)?;
         for (core, socket) in sockets.iter_mut().zip(node_sockets) {
             core.nodes = socket;
-        }
-        if node_address.is_none() && !config.join.is_empty() {
-            return Err(format!(
-                "cannot join the cluster: failed to listen on bind-address {}; the cause is logged \
-                 at info level",
-                config.bind_address
-            ));
         }
         let descriptor = bootstrap::join::NodeDescriptor {
             http_address: rpc_listener::advertised(config, address),
@@ -401,7 +394,7 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
     }
 }
 
-/// Waits until every core has reported `wanted`. Returns an error if a core fails.
+/// Waits until every core has reported `expected`. Returns an error if a core fails.
 async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) -> Result<(), String> {
     let mut missing = cores;
     while missing > 0 {

@@ -1,6 +1,6 @@
 //! The RPC port, which is bound before the cores start and served by all of them.
 //!
-//! A standalone server does not need it, so a failure to bind is logged and does not prevent startup.
+//! A standalone server does not need it, so a failure to bind prevents startup only if `join` is set.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -29,13 +29,22 @@ pub fn access(config: &Config) -> Result<RpcAuth, String> {
     Ok(RpcAuth { secret, tls: tls::for_nodes(config)?, ..RpcAuth::default() })
 }
 
-/// Binds one RPC socket per core and returns them with their address. All are `None` if binding fails.
-pub fn bind(config: &Config, access: &RpcAuth, cores: usize) -> (Vec<Option<OwnedFd>>, Option<SocketAddr>) {
-    match bind_all(config, access, cores) {
-        Ok((sockets, address)) => (sockets.into_iter().map(Some).collect(), Some(address)),
+/// Binds one RPC socket per core and returns them with their address. If binding fails, returns an error for
+/// a node that must join a cluster. Otherwise the failure is logged, and sockets and address are `None`.
+pub fn bind(
+    config: &Config,
+    auth: &RpcAuth,
+    cores: usize,
+) -> Result<(Vec<Option<OwnedFd>>, Option<SocketAddr>), String> {
+    match bind_all(config, auth, cores) {
+        Ok((sockets, address)) => Ok((sockets.into_iter().map(Some).collect(), Some(address))),
+        Err(error) if !config.join.is_empty() => Err(format!(
+            "cannot join the cluster: failed to listen on bind-address {}: {error}",
+            config.bind_address
+        )),
         Err(error) => {
             tracing::info!(address = config.bind_address, error, "not listening for other nodes");
-            ((0..cores).map(|_| None).collect(), None)
+            Ok(((0..cores).map(|_| None).collect(), None))
         }
     }
 }
