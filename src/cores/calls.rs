@@ -188,7 +188,7 @@ pub(super) mod tests {
         }
 
         fn send(&self, request: CoreRequest) -> (Message, PendingReply<'_>) {
-            let credit = self.credits.try_reserve(60).expect("credit is available");
+            let credit = self.credits.try_reserve(60).expect("failed to reserve credit");
             PendingReply::for_request(request, credit, &self.cancelled, &self.runtime)
         }
     }
@@ -210,7 +210,7 @@ pub(super) mod tests {
             "the request may still hold memory"
         );
         block_on(zip(caller.cancelled.wait_stopped(), serving));
-        let credit_task = caller.tasks.0.borrow_mut().pop().expect("a task keeps the credit");
+        let credit_task = caller.tasks.0.borrow_mut().pop().expect("no task was spawned to hold the credit");
         assert_eq!(caller.credits.used(), 60);
         block_on(credit_task);
         assert_eq!(caller.credits.used(), 0);
@@ -240,7 +240,7 @@ pub(super) mod tests {
         let mut serving = Box::pin(serve_message(message, work));
         drop(pending_reply);
         assert!(block_on(poll_once(&mut serving)).is_none());
-        resume.0.send(()).expect("the request is waiting");
+        resume.0.send(()).expect("failed to resume the request");
         block_on(serving);
         assert!(is_done.get() && caller.cancelled.is_empty());
     }

@@ -43,7 +43,7 @@ impl Cores {
         }
     }
 
-    /// Returns the requested fields that this node knows, with their registered types.
+    /// Returns those of the requested fields that are already registered on this node, with their types.
     pub async fn known_fields(
         &self,
         group: ShardGroupId,
@@ -137,7 +137,7 @@ impl Cores {
         }
     }
 
-    /// Replaces a core's late-point watches and returns the marks recorded for the previous ones.
+    /// Replaces a core's watches for late points. Returns the time ranges that the previous watches recorded.
     pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
             CoreReply::Late(marks) => Ok(marks),

@@ -49,7 +49,7 @@ impl Clock {
         clock
     }
 
-    /// Advances the clock so that all later timestamps are greater than `clock`.
+    /// Advances the clock so that all later timestamps are greater than `timestamp`.
     pub fn observe(&self, clock: u64, monotonic_ns: u64) {
         if clock >= self.now(monotonic_ns) {
             self.shared.offsets.set(self.core, clock.saturating_add(1).saturating_sub(monotonic_ns));

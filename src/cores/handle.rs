@@ -176,7 +176,7 @@ impl Cores {
         self.0.clock.next(self.0.runtime.monotonic_ns())
     }
 
-    /// Advances the HLC so that all later versions have a timestamp greater than `clock`.
+    /// Advances the HLC so that all later versions have a timestamp greater than `timestamp`.
     pub fn observe_timestamp(&self, clock: u64) {
         self.0.clock.observe(clock, self.0.runtime.monotonic_ns());
     }

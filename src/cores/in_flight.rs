@@ -128,7 +128,7 @@ pub struct ClusterProgress {
     pub watermark: u64,
     /// Whether this node knows a leader, which implies that it is not in a minority partition.
     pub has_leader: bool,
-    /// Nodes that have been missing writes for more than a moment.
+    /// Nodes that are missing writes for longer than normal replication delay explains.
     pub behind: Vec<NodeId>,
     /// Nodes that were down and may be missing every write since. Other lagging nodes miss at most the writes
     /// that were in flight when a coordinator stopped.
@@ -150,12 +150,12 @@ pub struct ClusterProgress {
     pub unreachable: Vec<(NodeId, u64)>,
     /// Every write that this node received from others with a lower timestamp has reached all its owners.
     pub settled: u64,
-    /// Unreachable nodes that `settled` ignores, until a write with the given timestamp or a later one
-    /// arrives from them.
+    /// Unreachable nodes that `replicated_until` ignores, until a write with the given timestamp or a later
+    /// one arrives from them.
     pub dormant: Vec<(NodeId, u64)>,
     /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
     pub arrived: u64,
-    /// The last reported value of `arrived` for each node.
+    /// The last reported value of `arrived_until` for each node.
     pub arrived_by_node: Vec<(NodeId, u64)>,
 }
 

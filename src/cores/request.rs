@@ -64,7 +64,7 @@ pub enum CoreRequest {
     UpdateProgress(ClusterProgress),
     /// Makes the core read-only, because a disk write failed on another core.
     SetReadOnly(Error),
-    /// Takes over WAL entries that another core found at startup.
+    /// Takes over WAL entries of this core's shards that another core read during replay.
     Adopt(Vec<ForeignEntry>),
     Stats,
     /// Returns the error that a write would get now, if any.
@@ -74,7 +74,7 @@ pub enum CoreRequest {
     KillQuery {
         id: u64,
     },
-    /// Replaces the late-point watches and returns the marks recorded for the previous ones.
+    /// Replaces the watches for late points. Returns the time ranges that the previous watches recorded.
     ExchangeLate(Vec<LateWatch>),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
@@ -108,7 +108,8 @@ pub enum CoreRequest {
     File(FileRequest),
 }
 
-/// A request to record writes to a measurement with timestamps before a given time.
+/// A request to record late points: those written to a measurement with a timestamp less than `before`.
+/// Continuous queries use the result to recompute past windows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateWatch {
     /// An id chosen by the caller.
@@ -117,7 +118,7 @@ pub struct LateWatch {
     pub retention_policy: String,
     /// `None` matches all measurements.
     pub measurement: Option<Vec<u8>>,
-    /// The start of a window.
+    /// The start of a `GROUP BY time()` window, in nanoseconds.
     pub before: i64,
     /// Points are recorded as ranges of this length in nanoseconds, aligned to `before`. No range spans two
     /// windows.
@@ -163,7 +164,7 @@ pub struct StatementStats {
     pub memory_bytes: u64,
     /// When the last run finished, in milliseconds.
     pub last_ms: i64,
-    /// The slowest run that can be repeated.
+    /// The slowest run whose text may be stored.
     pub example: Option<StatementExample>,
 }
 

@@ -72,7 +72,8 @@ impl ReplayGauges {
 pub struct InitialState {
     pub node: NodeId,
     pub data: Arc<ClusterMeta>,
-    /// Whether `data` is known to be the latest metadata. Shards are never removed based on stale metadata.
+    /// Whether `cluster_meta` is known to be the latest metadata. Shards are never removed based on stale
+    /// metadata.
     pub is_current: bool,
 }
 
@@ -354,15 +355,9 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &ClusterMeta, node: NodeId) -> R
 /// writes were lost.
 fn log_replays<D: Disk>(store: &Store<D>) {
     for ReplayedWal { wal_id, report } in store.replays() {
-        let ReplayReport {
-            corruptions: damages,
-            corruptions_unlisted: damages_unlisted,
-            torn_tail: torn,
-            records,
-            segments,
-        } = report;
+        let ReplayReport { corruptions, corruptions_unlisted, torn_tail, records, segments } = report;
         tracing::info!(wal_id, records, segments, "replayed WAL");
-        if let Some((file, offset)) = torn {
+        if let Some((file, offset)) = torn_tail {
             tracing::info!(
                 file,
                 offset,
@@ -370,12 +365,12 @@ fn log_replays<D: Disk>(store: &Store<D>) {
                  stopped and was not acknowledged"
             );
         }
-        for Corruption { file, offset, sequences, reason: what } in damages {
+        for Corruption { file, offset, sequences, reason } in corruptions {
             let lost = sequences.end.saturating_sub(sequences.start);
-            tracing::error!(file, offset, what, lost, "WAL is corrupt; acknowledged writes were lost");
+            tracing::error!(file, offset, reason, lost, "WAL is corrupt; acknowledged writes were lost");
         }
-        if damages_unlisted > 0 {
-            tracing::error!(wal_id, damages_unlisted, "WAL has more corrupt regions than were logged");
+        if corruptions_unlisted > 0 {
+            tracing::error!(wal_id, corruptions_unlisted, "WAL has more corrupt regions than were logged");
         }
     }
 }

@@ -55,7 +55,7 @@ impl RequestHandler for BlockedHandler {
 /// Returns the handle of core 0 and the mailbox of core 1.
 fn first_of_two(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
     let mut endpoints = MeshEndpoint::create_all(2);
-    let other = endpoints.pop().expect("two cores").receiver;
+    let other = endpoints.pop().expect("the mesh has no endpoints").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
     (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other)
 }
@@ -82,8 +82,8 @@ fn local_mutation_completes_after_caller_is_dropped() {
     let mut call = Box::pin(cores.call(0, CoreRequest::Propose(Command::Bootstrap { cluster_id: 1 })));
     assert!(block_on(poll_once(&mut call)).is_none());
     drop(call);
-    resume.send(()).expect("the request is waiting");
-    let rest = tasks.take().pop().expect("the unfinished request was spawned as a task");
+    resume.send(()).expect("failed to resume the request");
+    let rest = tasks.take().pop().expect("the unfinished request was not spawned as a task");
     block_on(rest);
     assert!(is_done.get());
 }

@@ -150,7 +150,7 @@ fn referer(url: &str) -> String {
     text
 }
 
-/// Cuts a long URL or value, so that the queue of log lines stays small.
+/// Truncates a long URL or value, so that the queue of log lines stays small.
 fn truncate(text: &mut String) {
     const BYTES_MAX: usize = 64 << 10;
     if text.len() > BYTES_MAX {

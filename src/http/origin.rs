@@ -39,8 +39,8 @@ impl Http {
         self.authorize_site(head, parameters, user.is_some())
     }
 
-    /// Rejects a change that a page of another website may have requested. `is_authenticated`: the request's
-    /// credentials were verified.
+    /// Rejects a change that a page of another website may have requested. `is_authenticated` is whether the
+    /// request's credentials were verified.
     pub(crate) fn authorize_site(
         &self,
         head: &Head,

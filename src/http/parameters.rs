@@ -2,10 +2,13 @@
 
 use crate::error::ApiError;
 
-/// Parameters that switch a protection on. See [`Parameters::is_on`].
+/// Boolean safety parameters. An invalid value is an error instead of being ignored. See
+/// [`Parameters::is_enabled`].
 #[derive(Debug, Clone, Copy)]
 pub enum Safeguard {
+    /// Rejects statements that change data or metadata.
     ReadOnly,
+    /// Escapes CSV values that a spreadsheet would evaluate as formulas.
     Spreadsheet,
 }
 
@@ -28,7 +31,8 @@ impl Parameters {
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // A malformed pair counts as not sent, as in Go. A safeguard is kept, so that it is rejected.
+            // Ignore malformed pairs, as Go does. Keep a malformed safety parameter so that `is_enabled`
+            // returns an error for it.
             let is_retained = (!pair.contains(';') && has_valid_escapes(pair))
                 || Safeguard::ALL.iter().any(|safeguard| safeguard.name() == name);
             is_retained.then(|| (decode(name), decode(value)))
@@ -50,8 +54,8 @@ impl Parameters {
         self.get(name) == "true"
     }
 
-    /// Returns whether any value of a safeguard is true, in the URL or in the form. A value that is not a
-    /// boolean is an error, because ignoring it would silently leave the protection off.
+    /// Returns whether any value of a safety parameter is true, in the URL or in the form. A value that is
+    /// not a boolean is an error, because ignoring it would silently leave the protection off.
     pub fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
         let name = safeguard.name();
         let mut values = self.iter().filter(|(key, _)| *key == name);

@@ -190,7 +190,7 @@ impl Http {
             };
             futures_lite::future::or(run, cancelled).await;
             if is_long {
-                // Free the many small allocations on the helper thread, which made them.
+                // Free the many small allocations on the helper thread, which allocated them.
                 http.cores.runtime().offload(move || drop(statements)).await;
             }
         };
@@ -305,10 +305,10 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
         Value::Bool(boolean) => Parameter::Boolean(boolean),
         Value::Number(number) => match number.as_i64() {
             Some(integer) => Parameter::Integer(integer),
-            None => Parameter::Number(number.as_f64().ok_or("a number out of range")?),
+            None => Parameter::Number(number.as_f64().ok_or("number is out of range")?),
         },
         Value::Object(object) if object.len() == 1 => {
-            let (kind, value) = object.into_iter().next().ok_or("an empty object")?;
+            let (kind, value) = object.into_iter().next().ok_or("parameter object is empty")?;
             Parameter::typed(&kind, bound_value(value)?)
         }
         Value::Object(_) => Parameter::Invalid("expected json object with a single key".to_owned()),

@@ -186,7 +186,8 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<Response<ResponseBody>, ApiError> {
-        // A GET only reads, except on `/query`, which decides by its statements.
+        // GET requests are read-only and can be canceled. `/query` is the exception, because its statements
+        // may make changes.
         if head.parts.method == Method::GET && route != Route::Query {
             body.cancellation().allow();
         }

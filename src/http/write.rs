@@ -19,7 +19,7 @@ const TRACED_BYTES_MAX: usize = 64 << 10;
 /// Bodies of at least this size are parsed as they stream in. Shorter ones usually arrive all at once.
 const STREAMING_BYTES_MIN: u64 = 64 << 10;
 
-/// The parser keeps positions in 32 bits, whatever `max-body-size` allows.
+/// The parser stores offsets in 32 bits, which limits bodies regardless of `max-body-size`.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
 /// The destination and precision of a write.

@@ -39,7 +39,7 @@ impl Stop {
         }
     }
 
-    /// Tells all listeners to stop accepting.
+    /// Signals all listeners to stop accepting.
     pub fn trigger(self) {
         drop(self.0);
     }
@@ -65,7 +65,7 @@ pub fn start_listening(
     let tcp = tcp.map(SocketListener::tcp);
     let unix = unix.map(SocketListener::unix);
     for listener in [tcp, unix].into_iter().flatten() {
-        let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
+        let listener = listener.map_err(|error| format!("failed to listen for HTTP connections: {error}"))?;
         let (acceptor, stopped) = (acceptor.clone(), stopped.clone());
         runtime.spawn(Priority::Ingest, async move {
             let stop = async {

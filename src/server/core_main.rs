@@ -77,7 +77,7 @@ impl CoreMain {
             (self.body_bytes / RPC_MEMORY_DIVISOR, self.setup.endpoint.core() == 0);
         let dispatcher = RpcDispatcher::new(&self.meta_rpc_channel);
         let listener = node_socket.map(SocketListener::tcp).transpose();
-        let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
+        let listener = listener.map_err(|error| format!("failed to listen for RPC connections: {error}"))?;
         let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.access);
         let (peers, node_server) =
             rpc_listener::start(handshaker, listener, request_bytes, monitors_peers, Rc::clone(&dispatcher));

@@ -149,7 +149,7 @@ fn protection(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, Str
         // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
         Err(error) => {
             if exists {
-                tracing::warn!(%error, "bad auth file; rejecting signed and encrypted collectd data");
+                tracing::warn!(%error, "failed to load the auth file; rejecting signed and encrypted collectd data");
             }
             Ok(SecurityPolicy::default())
         }
@@ -512,7 +512,8 @@ fn accept<F>(
 where
     F: Future<Output = std::io::Result<()>> + 'static,
 {
-    let listener = SocketListener::tcp(socket).map_err(|error| format!("cannot listen: {error}"))?;
+    let listener = SocketListener::tcp(socket)
+        .map_err(|error| format!("failed to listen for input connections: {error}"))?;
     let runtime = services.cores.runtime().clone();
     let (task_runtime, serve) = (runtime.clone(), Rc::new(serve));
     let accepting = async move {

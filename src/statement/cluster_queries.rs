@@ -23,7 +23,7 @@ use crate::write::late_points;
 /// A node that does not respond within this time is omitted from the result and named in a warning.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of a [`Call::Core`] RPC: a request about a node's queries or status.
+/// The body of an [`RpcMethod::Core`] RPC: a request about a node's queries or status.
 #[derive(Debug, PartialEq)]
 pub enum NodeRequest {
     List,
@@ -31,7 +31,8 @@ pub enum NodeRequest {
     Report(Topic),
     /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
-    /// Replaces the node's watches for late points, and returns what the old ones recorded.
+    /// Replaces the node's watches for late points. Returns the time ranges that the previous watches
+    /// recorded.
     ExchangeLate(Vec<LateWatch>),
 }
 
@@ -232,8 +233,9 @@ impl ClusterQueries {
                 _ => {
                     let hosts: Vec<&str> = others.iter().map(|node| display_address(node)).collect();
                     let hosts = hosts.join(", ");
-                    let text =
-                        format!("query id {id} runs on several nodes: add ON \"host\", one of {hosts}");
+                    let text = format!(
+                        "query id {id} is ambiguous: add ON \"<host>\", where <host> is one of {hosts}"
+                    );
                     return Err(QueryError::statement(text));
                 }
             };

@@ -93,7 +93,8 @@ async fn until_canceled(control: &Control, run: impl Future<Output = Result<()>>
     futures_lite::future::or(run, async { Err(control.canceled().await) }).await
 }
 
-/// Awaits `run`, and calls `callback` the first time that it is pending. Short queries never are.
+/// Awaits `run`, and calls `callback` the first time that it is pending. Short queries complete on the first
+/// poll.
 async fn on_first_pending<T>(run: impl Future<Output = T>, callback: impl FnOnce()) -> T {
     let (mut run, mut callback) = (pin!(run), Some(callback));
     poll_fn(move |cx| {

@@ -28,7 +28,7 @@ impl<'a> IntoWriter<'a> {
     }
 }
 
-/// Adds a point with the row's storable values. Adds nothing if the row has none.
+/// Adds a point with the row's values, skipping NaN and infinities. Adds nothing if no value remains.
 fn add_row(points: &mut Points, series: Series, rows: &PointRows<'_>, row: usize) {
     let values = rows.fields.iter().zip(rows.columns).filter_map(|(name, column)| {
         let value = column.get(row)?;

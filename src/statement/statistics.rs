@@ -20,7 +20,7 @@ pub struct Statistics {
     entries: RefCell<HashMap<(String, String), StatementStats>>,
 }
 
-/// The measurements of one statement execution.
+/// The cost and outcome of one statement execution.
 pub struct Execution<'a> {
     pub retention_policy: &'a str,
     pub took_ns: u64,

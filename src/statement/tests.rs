@@ -46,7 +46,7 @@ impl Server {
     }
 
     fn execute_as(&self, text: &str, database: &str, user: Option<&str>) -> String {
-        let user = user.map(|user| self.meta().user(user).expect("user").clone());
+        let user = user.map(|user| self.meta().user(user).expect("no such user").clone());
         let context = Context { user, now: 0, budget_bytes: 1 << 20, yield_budget: Default::default() };
         let mut sink = CollectingSink::default();
         let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
@@ -192,7 +192,7 @@ fn dropping_a_database_removes_its_shards() {
         shards_per_node: 1,
         unreachable: Vec::new(),
     };
-    block_on(server.propose(group)).expect("group");
+    block_on(server.propose(group)).expect("failed to create a shard group");
     let shards = "db0: 1 db0 autogen 1 1969-12-29T00:00:00Z 1970-01-05T00:00:00Z 1970-01-05T00:00:00Z 1";
     let groups = "shard groups: 1 db0 autogen 1969-12-29T00:00:00Z 1970-01-05T00:00:00Z 1970-01-05T00:00:00Z";
     server.check(&[
@@ -354,7 +354,8 @@ fn show_queries_names_nodes_and_warns_if_unreachable() {
     let mut sink = CollectingSink::default();
     let context = Context { user: None, now: 0, budget_bytes: 0, yield_budget: Default::default() };
     let statement = ResolvedStatement::new(Statement::ShowQueries, "", "");
-    block_on(execute(&statement, &context, &server.catalog, &server, &mut sink)).expect("a list");
+    block_on(execute(&statement, &context, &server.catalog, &server, &mut sink))
+        .expect("failed to run SHOW QUERIES");
     assert_eq!(
         print(&sink),
         ": 1 1 h1:8088 SHOW QUERIES db0 9µs running, 2 2 h2:8088 SHOW QUERIES db0 1m1s running"

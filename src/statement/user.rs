@@ -1,7 +1,7 @@
 //! Users, passwords, grants.
 
 use tidemark_influxql::ast::Privilege;
-use tidemark_meta::{Command, MetaError, Privilege as Granted};
+use tidemark_meta::{Command, MetaError, Privilege as MetaPrivilege};
 use tidemark_query::error::Result;
 
 use super::{Environment, ddl};
@@ -36,7 +36,7 @@ pub async fn set_privilege(
     environment: &impl Environment,
     user: &str,
     database: &str,
-    privilege: Granted,
+    privilege: MetaPrivilege,
 ) -> Result<()> {
     let command = Command::SetPrivilege { user: user.to_owned(), database: database.to_owned(), privilege };
     ddl::propose(environment, command).await
@@ -49,24 +49,29 @@ pub async fn revoke(
     database: &str,
     revoked: Privilege,
 ) -> Result<()> {
-    let current =
-        environment.meta().user(user).and_then(|user| user.privilege(database)).unwrap_or(Granted::None);
+    let current = environment
+        .meta()
+        .user(user)
+        .and_then(|user| user.privilege(database))
+        .unwrap_or(MetaPrivilege::None);
     let remaining = match (current, revoked) {
-        (_, Privilege::All) => Granted::None,
-        (Granted::All, Privilege::Read) => Granted::Write,
-        (Granted::All, Privilege::Write) => Granted::Read,
-        (Granted::Read, Privilege::Read) | (Granted::Write, Privilege::Write) => Granted::None,
+        (_, Privilege::All) => MetaPrivilege::None,
+        (MetaPrivilege::All, Privilege::Read) => MetaPrivilege::Write,
+        (MetaPrivilege::All, Privilege::Write) => MetaPrivilege::Read,
+        (MetaPrivilege::Read, Privilege::Read) | (MetaPrivilege::Write, Privilege::Write) => {
+            MetaPrivilege::None
+        }
         (current, _) => current,
     };
     set_privilege(environment, user, database, remaining).await
 }
 
 /// Converts an InfluxQL privilege to its metadata representation.
-pub fn to_meta_privilege(privilege: Privilege) -> Granted {
+pub fn to_meta_privilege(privilege: Privilege) -> MetaPrivilege {
     match privilege {
-        Privilege::None => Granted::None,
-        Privilege::Read => Granted::Read,
-        Privilege::Write => Granted::Write,
-        Privilege::All => Granted::All,
+        Privilege::None => MetaPrivilege::None,
+        Privilege::Read => MetaPrivilege::Read,
+        Privilege::Write => MetaPrivilege::Write,
+        Privilege::All => MetaPrivilege::All,
     }
 }

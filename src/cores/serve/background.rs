@@ -77,15 +77,15 @@ pub fn log_removal_notice(notice: RemovalNotice) {
         }
         RemovalNotice::Orphan { path } => tracing::warn!(
             path,
-            "set a file aside because its shard has no manifest; unless the server stopped during the \
-             shard's first snapshot, restore the shard from a backup"
+            "moved a file aside because its shard has no manifest; unless the server stopped during \
+             the shard's first snapshot, restore the shard from a backup"
         ),
     }
 }
 
 /// Logs corruption in the field type journal. The affected fields may be registered again with other types.
 pub fn log_field_corruption<D: Disk>(store: &Store<D>) {
-    for Corruption { file, offset, reason: what, .. } in store.take_field_corruptions() {
-        tracing::error!(file, offset, what, "field type journal is corrupt; some field types were lost");
+    for Corruption { file, offset, reason, .. } in store.take_field_corruptions() {
+        tracing::error!(file, offset, reason, "field type journal is corrupt; some field types were lost");
     }
 }

@@ -14,7 +14,7 @@ use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::executor::{has_secret, is_mutation};
 
-/// What running a statement does, in increasing order of risk.
+/// The effect of running a statement, in increasing order of risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Effect {
@@ -140,7 +140,7 @@ mod tests {
     const NOW_MS: i64 = 100_000;
 
     fn described(text: &str) -> Description {
-        describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("the query parses")
+        describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("failed to parse the query")
     }
 
     #[test]

@@ -45,10 +45,10 @@ pub struct ReadRequest {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Query {
-    /// ms, inclusive.
+    /// In milliseconds, inclusive.
     #[prost(int64, tag = "1")]
     pub start_timestamp_ms: i64,
-    /// ms, inclusive.
+    /// In milliseconds, inclusive.
     #[prost(int64, tag = "2")]
     pub end_timestamp_ms: i64,
     #[prost(message, repeated, tag = "3")]

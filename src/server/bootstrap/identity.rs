@@ -59,9 +59,9 @@ mod tests {
         let disk = SimDisk::new(1);
         assert_eq!(block_on(Identity::load(&disk)), Ok(None));
         let new = Identity { token: 7, cluster: 0, node: NodeId(0) };
-        block_on(new.save(&disk)).expect("saved");
+        block_on(new.save(&disk)).expect("failed to save the identity");
         let member = Identity { cluster: 9, node: NodeId(3), ..new };
-        block_on(member.save(&disk)).expect("saved");
+        block_on(member.save(&disk)).expect("failed to save the identity");
         assert_eq!(block_on(Identity::load(&disk.crash())), Ok(Some(member)));
     }
 }

@@ -31,7 +31,8 @@ pub fn wal_ids(dir: &Path) -> Vec<u64> {
 }
 
 /// Points `link` at the directory `wal`. An existing link is changed only if the WAL was moved or copied
-/// there, since the server would otherwise start without acknowledged writes. `is_new`: there is no data yet.
+/// there, since the server would otherwise start without acknowledged writes. `is_new` means that the node
+/// has no data yet.
 pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
     let with_path = |error: io::Error| format!("{}: {error}", link.display());
     let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
@@ -79,8 +80,9 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
 fn is_copy(link: &Path, wal: &Path) -> bool {
     let read = |path| fs::read(path).ok().filter(|stamp| !stamp.is_empty());
     let stamps = [link.with_file_name(DATA_STAMP), wal.join(WAL_STAMP), link.join(WAL_STAMP)].map(read);
-    // A copy that was taken while the server ran has the right stamp but misses later writes. So stamps
-    // decide only if a later run has used the linked WAL, which then cannot be compared.
+    // A copy that was made while the server was running has the right stamp but lacks later writes. Stamps
+    // are therefore trusted only if a later run has changed the linked WAL, which makes a content comparison
+    // impossible.
     if matches!(stamps, [Some(data), Some(copy), Some(linked)] if data == copy && data != linked) {
         return true;
     }

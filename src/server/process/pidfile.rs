@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// More than any process id with its line ending.
+/// Longer than any process ID with its line ending.
 const PID_BYTES_MAX: u64 = 16;
 
 /// A PID file that stays locked while the server runs and is removed on drop.

@@ -124,7 +124,7 @@ VA==
         match (got, want) {
             (Ok(_), Ok(())) => {}
             (Err(error), Err(want)) => assert!(error.contains(want), "{error}"),
-            (got, want) => panic!("{:?} is not {want:?}", got.err()),
+            (got, want) => panic!("got error {:?}, expected {want:?}", got.err()),
         }
     }
 

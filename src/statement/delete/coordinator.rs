@@ -180,8 +180,8 @@ impl Deletes {
         self.peers.execute(node, RpcMethod::Delete, encode(&(version, target.clone(), epoch))).await
     }
 
-    /// Handles a [`Call::Delete`] RPC. The body holds the version, the target and the newest epoch of any
-    /// shard.
+    /// Handles an [`RpcMethod::Delete`] RPC. The body holds the version, the target and the newest epoch of
+    /// any shard.
     pub async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
         let Ok((version, target, epoch)) = decode_exact::<(Version, DeleteTarget, u64)>(body) else {
             responder.unsupported();

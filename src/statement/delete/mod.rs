@@ -1,6 +1,6 @@
 //! DELETE, DROP SERIES, DROP MEASUREMENT.
 //!
-//! This module resolves the target of a statement, and [`deletes`](coordinator) applies it.
+//! This module resolves the target of a statement, and [`coordinator`] applies it.
 
 pub mod coordinator;
 pub mod emptied;

@@ -212,9 +212,9 @@ impl Startup<'_> {
         };
         // Save the token first, so that retries are assigned the same node ID.
         self.identity.save(disk).await.map_err(error_text)?;
-        let known = self.meta.current();
-        let known = known.nodes.iter().map(|node| node.tcp_address.clone());
-        let addresses: Vec<String> = peers.join.iter().cloned().chain(known).collect();
+        let cluster_meta = self.meta.current();
+        let member_addresses = cluster_meta.nodes.iter().map(|node| node.tcp_address.clone());
+        let addresses: Vec<String> = peers.join.iter().cloned().chain(member_addresses).collect();
         tracing::info!(members = addresses.join(","), "joining the cluster");
         let joining = async {
             loop {

@@ -160,7 +160,7 @@ impl TestCluster {
             while applied.recv_async().await.is_ok() {
                 follows.update_membership(
                     this,
-                    &known.get().expect("the meta store is open").meta_with_current_addresses(),
+                    &known.get().expect("the meta store is not open").meta_with_current_addresses(),
                 );
             }
         });
@@ -214,7 +214,7 @@ fn node_with_foreign_data_cannot_join() {
         let (other, _) = cluster.start("b", &[], &dirs).await.unwrap();
         let empty = dirs.after_power_cut();
         drop(other);
-        let (other, joined) = cluster.start("b", &["a"], &empty).await.expect("an empty node can join");
+        let (other, joined) = cluster.start("b", &["a"], &empty).await.expect("an empty node failed to join");
         assert_eq!(joined.node, NodeId(2));
         drop(other);
 
