@@ -125,6 +125,6 @@ mod tests {
             "tags": { "database": "a\\\n", "id": "1" },
             "values": { "diskBytes": 5, "writeReq": -1 },
         } });
-        assert_eq!(serde_json::from_str::<Value>(&body).expect("JSON"), want);
+        assert_eq!(serde_json::from_str::<Value>(&body).expect("invalid JSON"), want);
     }
 }

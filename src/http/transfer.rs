@@ -2,8 +2,8 @@
 //! and response bodies use the binary codec.
 //!
 //! ```text
-//! GET  catalogue                                        returns the cluster metadata
-//! POST catalogue                                        applies a command, returns the new ID
+//! GET  `catalogue`                                      returns the cluster metadata
+//! POST `catalogue`                                      applies a command, returns the new ID
 //! GET  room                                             returns the free disk space in bytes
 //! GET  moment                                           waits for replication, returns a backup point
 //! GET  files?group=&shard=&clock=                       flushes a shard, returns its node and manifest

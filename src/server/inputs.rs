@@ -149,7 +149,7 @@ fn protection(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, Str
         // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
         Err(error) => {
             if exists {
-                tracing::warn!(%error, "failed to load the auth file; rejecting signed and encrypted collectd data");
+                tracing::warn!(%error, "invalid auth file; rejecting signed and encrypted collectd data");
             }
             Ok(SecurityPolicy::default())
         }

@@ -72,7 +72,7 @@ impl Services {
         }
     }
 
-    /// Opens the store of rejected lines. On failure, the node runs without it.
+    /// Opens the rejected-lines log. On failure, the node runs without it.
     pub async fn open_rejects<D: Disk>(
         &self,
         disk: D,
@@ -85,7 +85,10 @@ impl Services {
                 Some(rejects)
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to open the store of rejected lines; not recording them");
+                tracing::warn!(
+                    %error,
+                    "failed to open the rejected-lines log; rejected lines will not be recorded"
+                );
                 None
             }
         }

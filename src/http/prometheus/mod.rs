@@ -418,7 +418,7 @@ mod tests {
                 matcher(MatcherKind::NotEqual, "job", "x"),
                 matcher(MatcherKind::Matches, "instance", "a|b"),
             ])
-            .expect("a statement"),
+            .expect("failed to translate the query"),
             "SELECT value::float FROM db..up WHERE job::tag != 'x' AND instance::tag =~ /^(?:a|b)$/ AND \
              time >= '1970-01-01T00:00:01Z' AND time <= '1970-01-01T00:00:02Z' GROUP BY *"
         );
