@@ -79,8 +79,8 @@ def read(path):
             loads.append(data)
             continue
         by_query = queries.setdefault(loads[-1]["load"] if loads else "", {})
-        for found in data:
-            by_query.setdefault(found["query"], {})[found["server"]] = found
+        for result in data:
+            by_query.setdefault(result["query"], {})[result["server"]] = result
     return loads, queries
 
 
@@ -91,10 +91,10 @@ def full_report(loads, queries):
         for load in loads:
             text += row(load["load"], load["server"], *(load.get(name, "") for name in COLUMNS))
     for load, by_query in queries.items():
-        servers = list(dict.fromkeys(server for found in by_query.values() for server in found))
+        servers = list(dict.fromkeys(server for by_server in by_query.values() for server in by_server))
         text += f"\n## Queries on {load}\n\n{QUERY_INTRO}\n" + head("query", *servers)
-        for query, found in by_query.items():
-            cells = (found.get(server) for server in servers)
+        for query, by_server in by_query.items():
+            cells = (by_server.get(server) for server in servers)
             cells = (f"{c['p50_ms']} / {c['p99_ms']} ({c['server_cpu_ms']})" if c else "–" for c in cells)
             text += row(query, *cells)
     return text
@@ -123,8 +123,8 @@ def with_goals(loads, queries):
         text += "\n" + head(
             f"query, {hosts} hosts, p50 ms", "target speedup over influxd", "measured", *SERVERS.values()
         )
-        for query, found in by_query.items():
-            ms = {server: found[server]["p50_ms"] if server in found else None for server in SERVERS}
+        for query, by_server in by_query.items():
+            ms = {server: by_server[server]["p50_ms"] if server in by_server else None for server in SERVERS}
             text += row(
                 f"`{query}`", speedup_goal(query, ms["influxd"]), short(ms["influxd"] / ms["tidemark"]),
                 *(short(value) if value else "–" for value in ms.values()),

@@ -91,7 +91,7 @@ async fn measure(load: Load) -> (Duration, Duration) {
         full_cold_ns: 10_000_000_000,
         ..StoreOptions::new(0, 2 << 30)
     };
-    let (store, _) = Store::open(SimDisk::new(1), options).await.expect("opens");
+    let (store, _) = Store::open(SimDisk::new(1), options).await.expect("failed to open the store");
     let (shard, group) = (ShardId(1), ShardGroupId(1));
     let mut walk = vec![50; load.series * load.fields];
     let work = async {
@@ -100,7 +100,10 @@ async fn measure(load: Load) -> (Duration, Duration) {
         for snapshot in 0..load.snapshots {
             for row in 0..load.rows {
                 let batch = load.batch(snapshot * load.rows + row, &mut walk);
-                store.write(vec![ShardWrite { shard, group, batch }], now).await.expect("written");
+                store
+                    .write(vec![ShardWrite { shard, group, batch }], now)
+                    .await
+                    .expect("failed to write a batch");
             }
             now += 6 * SECOND;
             before += last;

@@ -29,14 +29,15 @@ fn field_name(at: usize) -> Vec<u8> {
 
 async fn file(disk: &SimDisk) -> TsmReader<SimDisk> {
     disk.create_dir_all("data").await.expect("failed to create the data directory");
-    let mut writer = TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("created");
+    let mut writer =
+        TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("failed to create the TSM file");
     let mut keys: Vec<Vec<u8>> = (0..HOSTS)
         .map(|host| SeriesKey::build(b"cpu", &[(b"host", format!("host_{host}").as_bytes())]).0)
         .collect();
     keys.sort();
     let mut state = 1u64;
     for key in keys {
-        writer.begin_series(&key).expect("in order");
+        writer.begin_series(&key).expect("failed to begin a series");
         let times: Vec<i64> = (0..ROWS as i64).map(|row| row * 10 * SECOND).collect();
         let mut columns = Vec::new();
         for at in 0..FIELDS {
@@ -52,10 +53,10 @@ async fn file(disk: &SimDisk) -> TsmReader<SimDisk> {
             columns.push((writer.field(&field_name(at), FieldType::Integer), column));
         }
         let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
-        writer.write_rows(&times, &columns).await.expect("written");
+        writer.write_rows(&times, &columns).await.expect("failed to write rows");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("finished");
-    TsmReader::open(disk, PATH, BlockCache::new(64 << 20)).await.expect("opens")
+    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the TSM file");
+    TsmReader::open(disk, PATH, BlockCache::new(64 << 20)).await.expect("failed to open the TSM file")
 }
 
 fn request(kind: PartialKind, window: Option<Window>, dimensions: &[&str]) -> ScanRequest {
@@ -85,7 +86,7 @@ async fn run(reader: &TsmReader<SimDisk>, request: ScanRequest) -> usize {
         .await
         .expect("failed to start the scan");
     let mut chunks = 0;
-    while scan.next().await.expect("readable").is_some() {
+    while scan.next().await.expect("failed to read a chunk").is_some() {
         chunks += 1;
     }
     chunks

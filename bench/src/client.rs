@@ -116,7 +116,7 @@ impl Client {
             self.stream = Some(stream);
             self.incoming.clear();
         }
-        let stream = self.stream.as_mut().expect("connected above");
+        let stream = self.stream.as_mut().expect("BUG: the stream must be connected here");
         stream.write_all(head.as_bytes())?;
         stream.write_all(body)?;
         read_response(stream, &mut self.incoming, on_chunk)
@@ -177,7 +177,7 @@ fn read_response(
     Ok(Head { status, retry_after })
 }
 
-/// Passes the next `left` bytes to `on_chunk` as they arrive.
+/// Passes the next `remaining` bytes to `on_chunk` as they arrive.
 fn stream_body(
     stream: &mut TcpStream,
     incoming: &mut ReadBuffer,

@@ -159,8 +159,8 @@ mod tests {
     fn ulp_tolerance_applies_only_to_floats() {
         let apart = |steps: u64| f64::from_bits(1.5f64.to_bits() + steps);
         assert_eq!(difference(&json!(1.5), &json!(apart(16)), 16, ""), None);
-        let text =
-            difference(&json!({"v": [0, 1.5]}), &json!({"v": [0, apart(17)]}), 16, "").expect("too far");
+        let text = difference(&json!({"v": [0, 1.5]}), &json!({"v": [0, apart(17)]}), 16, "")
+            .expect("the floats should differ");
         assert!(text.starts_with(".v[1]: 1.5 and 1.5"), "{text}");
         let large = 9_007_199_254_740_993i64;
         assert!(difference(&json!(large), &json!(large + 1), 16, "").is_some());
@@ -179,12 +179,12 @@ mod tests {
         for (side, files) in [("left", left), ("right", right)] {
             std::fs::create_dir_all(dir.join(side)).expect("failed to create the directory");
             for (name, text) in files {
-                std::fs::write(dir.join(side).join(name), text).expect("written");
+                std::fs::write(dir.join(side).join(name), text).expect("failed to write the response file");
             }
         }
         let options = Options { left: dir.join("left"), right: dir.join("right"), ulp: 16 };
         let result = run(&options);
-        std::fs::remove_dir_all(dir).expect("removed");
+        std::fs::remove_dir_all(dir).expect("failed to remove the directory");
         result
     }
 

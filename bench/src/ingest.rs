@@ -188,7 +188,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits are valid")
+    Histogram::new(3).expect("BUG: invalid histogram precision")
 }
 
 /// Returns the CPU seconds used between two samples, by thread name, in descending order.
@@ -335,7 +335,7 @@ fn run_connection(
     stats
 }
 
-/// One connection.
+/// A connection that sends request bodies.
 enum Sender {
     Http { client: Client, path: String, headers: &'static str },
     Tcp { address: String, stream: Option<BufReader<TcpStream>> },
@@ -374,7 +374,7 @@ impl Sender {
                     let connected = TcpStream::connect(&*address).map_err(|error| error.to_string())?;
                     *stream = Some(BufReader::new(connected));
                 }
-                let stream = stream.as_mut().expect("connected above");
+                let stream = stream.as_mut().expect("BUG: the stream must be connected here");
                 let mut response = String::new();
                 stream
                     .get_mut()

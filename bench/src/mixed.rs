@@ -119,7 +119,7 @@ impl Round {
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits are valid")
+    Histogram::new(3).expect("BUG: invalid histogram precision")
 }
 
 fn ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
@@ -240,7 +240,7 @@ fn build_report(options: &Options, full: &WriteStats, rate: f64, rounds: &[Round
     report
 }
 
-/// Runs the queries in rotation on a new thread, until `ended` is set or `time` has elapsed.
+/// Runs the queries in rotation on a new thread, until `should_stop` is set or `duration` has elapsed.
 fn run_queries(options: &Options, ended: &AtomicBool, time: Duration) -> Result<QueryStats, String> {
     std::thread::scope(|scope| {
         let query_thread = scope.spawn(|| query_loop(options, ended, time));

@@ -57,7 +57,7 @@ mod tests {
         let bytes = b"m v=1 1451606400000000000\nm v=2 1451606410000000000\n".to_vec();
         let mut body = ShiftableBody::new(workload::Body { bytes, lines: 2, values: 2 });
         body.shift_timestamps(90_000_000_000);
-        let text = String::from_utf8(body.bytes.clone()).expect("digits");
+        let text = String::from_utf8(body.bytes.clone()).expect("the body is not UTF-8");
         assert_eq!(text, "m v=1 1451606490000000000\nm v=2 1451606500000000000\n");
         body.shift_timestamps(0);
         assert!(body.bytes.ends_with(b"v=2 1451606410000000000\n"));

@@ -266,7 +266,7 @@ mod tests {
     fn later_start_keeps_series_and_changes_values() {
         let parts = |start| {
             let text = generate(&Workload { start, ..shape(Kind::CpuOnly) }, 100).remove(0).bytes;
-            let text = String::from_utf8(text).expect("text");
+            let text = String::from_utf8(text).expect("the body is not UTF-8");
             let lines = text.lines().map(|line| {
                 let mut parts = line.split(' ').map(str::to_owned);
                 (parts.next(), parts.next())

@@ -43,7 +43,7 @@ pub(crate) struct State {
     /// Running totals of points accepted and points completed (stored or failed).
     accepted: u64,
     completed: u64,
-    /// The first this many accepted points are sent without waiting for their batch to fill.
+    /// Until `completed` reaches this count, batches are sent without waiting for them to fill.
     flush_up_to: u64,
     /// The flushes in progress, by waiter id.
     flushes: BTreeMap<u64, Deadline>,

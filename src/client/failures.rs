@@ -2,11 +2,11 @@
 //!
 //! Every failed point is counted. Lines are kept as follows, so that memory stays bounded:
 //!
-//! | The batch | Its lines |
+//! | Failure | Lines |
 //! |---|---|
-//! | was passed to the error callback | are not kept |
-//! | ran out of retries | are kept, and take up space in the writer's buffer |
-//! | got a final response | are kept outside the buffer, up to a limit |
+//! | Passed to the error callback | Discarded |
+//! | Ran out of retries | Kept, and counted against the writer's buffer |
+//! | Permanently rejected | Kept outside the buffer, up to a limit |
 
 use std::io::{self, Write};
 use std::mem;

@@ -65,7 +65,7 @@ struct WriteStats {
 
 impl WriteStats {
     fn new() -> Self {
-        Self { latency_us: Histogram::new(3).expect("three digits are valid"), batches: Vec::new() }
+        Self { latency_us: Histogram::new(3).expect("BUG: invalid histogram precision"), batches: Vec::new() }
     }
 }
 
@@ -86,8 +86,8 @@ impl<'a> Writer<'a> {
         Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
     }
 
-    /// Writes until `time` has elapsed or the queries have finished. `query` is the index of the running
-    /// query.
+    /// Writes until `duration` has elapsed or the queries have finished. `query` is the index of the
+    /// running query.
     fn write(&mut self, query: &AtomicUsize, time: Duration, written: &mut WriteStats) -> Result<(), String> {
         let path = format!("/write?db={}", encode(&self.options.target.database));
         let started = Instant::now();

@@ -30,11 +30,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     if let Err(unwritten) = writer.close() {
         for batch in &unwritten.batches {
-            eprintln!("{} rows: {}", batch.points, batch.error);
+            eprintln!("failed to write {} rows: {}", batch.points, batch.error);
         }
         return Err(unwritten.into());
     }
-    println!("{imported} rows are stored");
+    println!("imported {imported} rows");
     Ok(())
 }
 

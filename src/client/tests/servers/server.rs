@@ -177,7 +177,11 @@ fn arbitrary_strings_round_trip() {
             let (name, key, value, field, string) = &written[&time];
             assert_eq!(&series.name, name);
             assert_eq!(series.tags.get(key).map_or("", String::as_str), value);
-            let at = series.columns.iter().position(|column| column == field).expect("the field is a column");
+            let at = series
+                .columns
+                .iter()
+                .position(|column| column == field)
+                .expect("the result has no column for the field");
             assert_eq!(&row[at], &Value::from(string));
             count += 1;
         }
