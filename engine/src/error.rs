@@ -111,7 +111,7 @@ impl BinaryCodec for Error {
         Ok(match kind {
             0 => Self::Corrupted { file: first, offset: number, what: second },
             1 => {
-                let errno = i32::try_from(number).map_err(|_| Malformed("errno"))?;
+                let errno = i32::try_from(number).map_err(|_| Malformed("errno is out of range"))?;
                 Self::Io { operation: first.into(), path: second, errno }
             }
             2 => Self::ReadOnly { reason: first },
@@ -122,7 +122,7 @@ impl BinaryCodec for Error {
             7 => Self::Cancelled,
             8 => Self::Closed,
             9 => Self::Invalid(first),
-            _ => return Err(Malformed("error")),
+            _ => return Err(Malformed("unknown error kind")),
         })
     }
 }

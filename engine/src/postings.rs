@@ -66,7 +66,7 @@ pub fn encode(positions: &[u32], out: &mut Vec<u8>) {
 
 /// Decodes a list, appends it to `out` and advances `bytes`. Fails if a position is not below `end`.
 pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
-    const BAD: DecodeError = DecodeError("positions");
+    const BAD: DecodeError = DecodeError("invalid posting list");
     let count = take_count(bytes, end as usize)?;
     let mut next = 0u64;
     match take_byte(bytes)? {

@@ -36,7 +36,7 @@ const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 type Result<T> = std::result::Result<T, ApiError>;
 
 fn malformed(Malformed(what): Malformed) -> ApiError {
-    ApiError::bad_request(format!("malformed: {what}"))
+    ApiError::bad_request(format!("malformed request body: {what}"))
 }
 
 impl Http {

@@ -66,7 +66,7 @@ impl BinaryCodec for NodeRequest {
             3 => Self::Report(BinaryCodec::take(bytes)?),
             4 => Self::Rejects(BinaryCodec::take(bytes)?),
             5 => Self::ExchangeLate(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("node request")),
+            _ => return Err(Malformed("unknown node request")),
         })
     }
 }

@@ -55,7 +55,7 @@ impl BinaryCodec for Topic {
             2 => Self::Warnings,
             3 => Self::Statements,
             4 => Self::Queries,
-            _ => return Err(Malformed("report topic")),
+            _ => return Err(Malformed("unknown report topic")),
         })
     }
 }

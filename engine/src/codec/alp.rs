@@ -190,7 +190,8 @@ pub fn encode(values: &[f64], places: DecimalPlaces, digits: &[i64], exceptions:
 
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     let bytes = &mut bytes;
-    let places = DecimalPlaces::from_byte(take_byte(bytes)?).ok_or(DecodeError("decimal places"))?;
+    let places =
+        DecimalPlaces::from_byte(take_byte(bytes)?).ok_or(DecodeError("invalid ALP decimal places"))?;
     let exceptions = take_count(bytes, count)?;
     let positions = take_bytes(bytes, exceptions * 2)?;
     let bits = take_bytes(bytes, exceptions * 8)?;
@@ -202,7 +203,7 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
     let (positions, bits) = (positions.as_chunks::<2>().0, bits.as_chunks::<8>().0);
     for (position, bits) in positions.iter().zip(bits) {
         let at = start + u16::from_le_bytes(*position) as usize;
-        *out.get_mut(at).ok_or(DecodeError("exception position"))? =
+        *out.get_mut(at).ok_or(DecodeError("exception position is out of range"))? =
             f64::from_bits(u64::from_le_bytes(*bits));
     }
     Ok(())
@@ -277,7 +278,7 @@ pub fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
     let right = u32::from(take_byte(bytes)?);
     let patterns = usize::from(take_byte(bytes)?);
     if !(64 - LEFT_BITS_MAX..64).contains(&right) || !(1..=PATTERNS_MAX).contains(&patterns) {
-        return Err(DecodeError("ALP-RD header"));
+        return Err(DecodeError("invalid ALP-RD header"));
     }
     // There are at least 48 right bits, so the left bits are always in the upper 32 bits of the float.
     let mut lefts = [0u32; PATTERNS_MAX];
@@ -312,7 +313,7 @@ pub fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
     })?;
     for (position, left) in positions.as_chunks::<2>().0.iter().zip(exception_lefts.as_chunks::<2>().0) {
         let at = u16::from_le_bytes(*position) as usize;
-        let slot = out[start..].get_mut(at).ok_or(DecodeError("exception position"))?;
+        let slot = out[start..].get_mut(at).ok_or(DecodeError("exception position is out of range"))?;
         let right_bits = slot.to_bits() & ((1 << right) - 1);
         *slot = f64::from_bits(u64::from(u16::from_le_bytes(*left)) << right | right_bits);
     }

@@ -64,7 +64,7 @@ pub fn unpack_with(
     map: impl FnMut([Lanes; 2]) -> [Lanes; 2],
 ) -> Result<(), DecodeError> {
     if width > 64 || bytes.len() != packed_len(count, width) {
-        return Err(DecodeError("packed values"));
+        return Err(DecodeError("invalid width or length of bit-packed values"));
     }
     out.reserve(count);
     let length = out.len();

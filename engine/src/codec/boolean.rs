@@ -41,14 +41,18 @@ fn put_bitmap(values: &[bool], out: &mut Vec<u8>) {
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<bool>) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("booleans")) };
+        return if bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("empty boolean column has trailing bytes"))
+        };
     }
     let start = out.len();
     let bytes = &mut bytes;
     match take_byte(bytes)? {
         BITMAP => {
             if bytes.len() != count.div_ceil(8) {
-                return Err(DecodeError("booleans"));
+                return Err(DecodeError("boolean bitmap has the wrong length"));
             }
             out.reserve(count.next_multiple_of(8));
             for &byte in *bytes {
@@ -61,16 +65,16 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<bool>) -> Result<(),
             while !bytes.is_empty() {
                 let length = take_varint(bytes)?;
                 if length > (count - (out.len() - start)) as u64 {
-                    return Err(DecodeError("run of booleans"));
+                    return Err(DecodeError("boolean runs do not match the value count"));
                 }
                 out.resize(out.len() + length as usize, value);
                 value = !value;
             }
             if out.len() - start != count {
-                return Err(DecodeError("run of booleans"));
+                return Err(DecodeError("boolean runs do not match the value count"));
             }
         }
-        _ => return Err(DecodeError("boolean encoding")),
+        _ => return Err(DecodeError("unknown boolean encoding")),
     }
     Ok(())
 }

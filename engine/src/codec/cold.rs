@@ -56,12 +56,14 @@ pub fn decode(field_type: FieldType, bytes: &[u8], count: usize) -> Result<Colum
         FieldType::Float => ColumnData::Float(decode_values(bytes, count)?),
         FieldType::Integer => ColumnData::Integer(decode_values(bytes, count)?),
         FieldType::Unsigned => ColumnData::Unsigned(decode_values(bytes, count)?),
-        FieldType::Boolean | FieldType::String => return Err(DecodeError("cold column")),
+        FieldType::Boolean | FieldType::String => {
+            return Err(DecodeError("cold column has a non-numeric type"));
+        }
     })
 }
 
 fn decode_values<T: Number>(bytes: &[u8], count: usize) -> Result<Vec<T>, DecodeError> {
-    const BAD: DecodeError = DecodeError("cold column");
+    const BAD: DecodeError = DecodeError("invalid cold column");
     let bytes = bytes.get(1..).ok_or(BAD)?;
     let (file, bytes) = FileDecompressor::new(bytes).map_err(|_| BAD)?;
     let (mut chunk, bytes) = file.chunk_decompressor::<T, _>(bytes).map_err(|_| BAD)?;

@@ -74,7 +74,7 @@ pub fn append_column(
             values.extend(signed.into_iter().map(|value| value as u64));
             Ok(())
         }
-        _ => Err(DecodeError("column: type mismatch")),
+        _ => Err(DecodeError("column type mismatch")),
     }
 }
 
@@ -83,7 +83,7 @@ fn append(data: &mut ColumnData, more: ColumnData) -> Result<(), DecodeError> {
         (ColumnData::Float(values), ColumnData::Float(more)) => values.extend(more),
         (ColumnData::Integer(values), ColumnData::Integer(more)) => values.extend(more),
         (ColumnData::Unsigned(values), ColumnData::Unsigned(more)) => values.extend(more),
-        _ => return Err(DecodeError("column: type mismatch")),
+        _ => return Err(DecodeError("column type mismatch")),
     }
     Ok(())
 }

@@ -59,11 +59,11 @@ pub fn decode(
     let mut total = out.bytes.len();
     for &id in &ids {
         if id as u64 >= strings as u64 {
-            return Err(DecodeError("dictionary id"));
+            return Err(DecodeError("dictionary id is out of range"));
         }
         total += list.get(id as usize).len();
         if total > bytes_max {
-            return Err(DecodeError("dictionary: strings exceed the size limit"));
+            return Err(DecodeError("dictionary strings exceed the size limit"));
         }
     }
     out.bytes.reserve(total - out.bytes.len());

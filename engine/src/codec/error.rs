@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-/// Describes the malformed part of an encoded column. The caller adds the file and offset.
+/// Describes what is wrong with encoded data. The caller adds the file and offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DecodeError(pub &'static str);
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "malformed {}", self.0)
+        write!(f, "malformed data: {}", self.0)
     }
 }
 

@@ -120,26 +120,30 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("floats")) };
+        return if bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("empty float column has trailing bytes"))
+        };
     }
     let bytes = &mut bytes;
     match take_byte(bytes)? {
         RAW => {
             if bytes.len() != count * 8 {
-                return Err(DecodeError("floats"));
+                return Err(DecodeError("raw float column has the wrong length"));
             }
             out.extend(bytes.as_chunks::<8>().0.iter().map(|bits| f64::from_bits(u64::from_le_bytes(*bits))));
         }
         CONSTANT => {
             let value = f64::from_bits(take_u64(bytes)?);
             if !bytes.is_empty() {
-                return Err(DecodeError("float column: trailing bytes"));
+                return Err(DecodeError("float column has trailing bytes"));
             }
             out.resize(out.len() + count, value);
         }
         ALP => alp::decode(bytes, count, out)?,
         ALP_RD => alp::decode_rd(bytes, count, out)?,
-        _ => return Err(DecodeError("float encoding")),
+        _ => return Err(DecodeError("unknown float encoding")),
     }
     Ok(())
 }

@@ -110,7 +110,11 @@ pub fn decode_with(
     finish: impl Fn(Lanes) -> Lanes,
 ) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integers")) };
+        return if bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("empty integer column has trailing bytes"))
+        };
     }
     let start = out.len();
     let bytes = &mut bytes;
@@ -144,9 +148,9 @@ pub fn decode_with(
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
             map_in_place(residuals, |residuals| finish(sums.next(residuals)));
         }
-        _ => return Err(DecodeError("integer encoding")),
+        _ => return Err(DecodeError("unknown integer encoding")),
     }
-    if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integer column: trailing bytes")) }
+    if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integer column has trailing bytes")) }
 }
 
 fn take_packed(

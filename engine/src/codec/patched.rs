@@ -80,7 +80,7 @@ pub fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
 pub fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     let width = u32::from(take_byte(bytes)?);
     if width > 64 {
-        return Err(DecodeError("patched width"));
+        return Err(DecodeError("bit width exceeds 64"));
     }
     let start = out.len();
     unpack(take_bytes(bytes, packed_len(count, width))?, width, count, out)?;
@@ -90,7 +90,7 @@ pub fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(),
     }
     let high_width = u32::from(take_byte(bytes)?);
     if high_width == 0 || width + high_width > 64 {
-        return Err(DecodeError("patched width"));
+        return Err(DecodeError("invalid patch bit width"));
     }
     let position_width = width_of(count as u64);
     let mut positions = Vec::with_capacity(patches);
@@ -98,7 +98,8 @@ pub fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(),
     let mut highs = Vec::with_capacity(patches);
     unpack(take_bytes(bytes, packed_len(patches, high_width))?, high_width, patches, &mut highs)?;
     for (&position, &high) in positions.iter().zip(&highs) {
-        let slot = out[start..].get_mut(position as usize).ok_or(DecodeError("patch position"))?;
+        let slot =
+            out[start..].get_mut(position as usize).ok_or(DecodeError("patch position is out of range"))?;
         *slot |= high << width;
     }
     Ok(())

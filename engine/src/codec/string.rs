@@ -64,7 +64,7 @@ pub(super) fn take_list(
 ) -> Result<StringColumn, DecodeError> {
     // Each length takes at least one byte. Reject an impossible count before allocating.
     if count > bytes.len() {
-        return Err(DecodeError("count"));
+        return Err(DecodeError("string count exceeds the data length"));
     }
     let mut list = StringColumn { ends: Vec::with_capacity(count), bytes: Vec::new() };
     let mut total = 0;
@@ -79,16 +79,16 @@ pub(super) fn take_list(
             let compressed = take_bytes(bytes, length)?;
             // LZ4 compresses by at most 255:1, which bounds the allocation that corrupt input can cause.
             if total / 255 > length {
-                return Err(DecodeError("compressed strings"));
+                return Err(DecodeError("invalid compressed strings"));
             }
             let strings = lz4_flex::block::decompress(compressed, total)
-                .map_err(|_| DecodeError("compressed strings"))?;
+                .map_err(|_| DecodeError("invalid compressed strings"))?;
             if strings.len() != total {
-                return Err(DecodeError("compressed strings"));
+                return Err(DecodeError("invalid compressed strings"));
             }
             strings
         }
-        _ => return Err(DecodeError("string list")),
+        _ => return Err(DecodeError("unknown string list encoding")),
     };
     Ok(list)
 }
@@ -97,14 +97,18 @@ pub(super) fn take_list(
 /// exceed [`STRING_BYTES_MAX`].
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("strings")) };
+        return if bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("empty string column has trailing bytes"))
+        };
     }
     let bytes = &mut bytes;
     match take_byte(bytes)? {
         LIST => {
             let list = take_list(bytes, count, STRING_BYTES_MAX)?;
             if !bytes.is_empty() {
-                return Err(DecodeError("string column: trailing bytes"));
+                return Err(DecodeError("string column has trailing bytes"));
             }
             if out.is_empty() {
                 *out = list;
@@ -116,7 +120,7 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<
             Ok(())
         }
         DICTIONARY => dictionary::decode(bytes, count, STRING_BYTES_MAX, out),
-        _ => Err(DecodeError("string encoding")),
+        _ => Err(DecodeError("unknown string encoding")),
     }
 }
 

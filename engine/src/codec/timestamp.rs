@@ -132,7 +132,7 @@ pub fn decode(
     let inversions =
         times.windows(2).fold(0u64, |inversions, pair| inversions + u64::from(pair[0] >= pair[1]));
     if times.len() != count || inversions > 0 || times.last().is_some_and(|&time| time != last) {
-        return Err(DecodeError("timestamps: out of order"));
+        return Err(DecodeError("timestamps are out of order"));
     }
     Ok(())
 }
@@ -145,7 +145,11 @@ fn decode_unvalidated(
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("timestamps")) };
+        return if bytes.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("empty timestamp column has trailing bytes"))
+        };
     }
     let start = out.len();
     if bytes.is_empty() {
@@ -171,12 +175,12 @@ fn decode_unvalidated(
                 let delta = (take_varint(bytes)? as i64).wrapping_mul(unit);
                 let length = take_varint(bytes)?;
                 if length > (count - (out.len() - start)) as u64 {
-                    return Err(DecodeError("run of timestamps"));
+                    return Err(DecodeError("timestamp run exceeds the row count"));
                 }
                 out.resize(out.len() + length as usize, delta);
             }
             if !bytes.is_empty() {
-                return Err(DecodeError("timestamps: trailing bytes"));
+                return Err(DecodeError("timestamp column has trailing bytes"));
             }
         }
         DIFFERENCES => {
@@ -198,7 +202,7 @@ fn decode_unvalidated(
             }
             return Ok(());
         }
-        _ => return Err(DecodeError("timestamp encoding")),
+        _ => return Err(DecodeError("unknown timestamp encoding")),
     }
     let mut sums = PrefixSum::new(first, 0);
     map_in_place(&mut out[start + 1..], |differences| sums.next(differences));

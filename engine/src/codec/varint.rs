@@ -14,14 +14,14 @@ type Result<T> = std::result::Result<T, DecodeError>;
 
 #[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
-    crate::model::varint::take_varint(bytes).ok_or(DecodeError("varint"))
+    crate::model::varint::take_varint(bytes).ok_or(DecodeError("invalid varint"))
 }
 
 /// Reads a varint count. Fails if it exceeds `max`.
 #[inline]
 pub fn take_count(bytes: &mut &[u8], max: usize) -> Result<usize> {
     let count = take_varint(bytes)?;
-    if count > max as u64 { Err(DecodeError("count")) } else { Ok(count as usize) }
+    if count > max as u64 { Err(DecodeError("count exceeds its limit")) } else { Ok(count as usize) }
 }
 
 /// Reads a varint count of items that take at least one byte each. Fails if it exceeds the input length.
@@ -43,28 +43,28 @@ pub fn take_zigzag(bytes: &mut &[u8]) -> Result<i64> {
 
 #[inline]
 pub fn take_byte(bytes: &mut &[u8]) -> Result<u8> {
-    let (&byte, rest) = bytes.split_first().ok_or(DecodeError("truncated"))?;
+    let (&byte, rest) = bytes.split_first().ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(byte)
 }
 
 #[inline]
 pub fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8]> {
-    let (head, rest) = bytes.split_at_checked(length).ok_or(DecodeError("truncated"))?;
+    let (head, rest) = bytes.split_at_checked(length).ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(head)
 }
 
 #[inline]
 pub fn take_u32(bytes: &mut &[u8]) -> Result<u32> {
-    let (head, rest) = bytes.split_first_chunk::<4>().ok_or(DecodeError("truncated"))?;
+    let (head, rest) = bytes.split_first_chunk::<4>().ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(u32::from_le_bytes(*head))
 }
 
 #[inline]
 pub fn take_u64(bytes: &mut &[u8]) -> Result<u64> {
-    let (head, rest) = bytes.split_first_chunk::<8>().ok_or(DecodeError("truncated"))?;
+    let (head, rest) = bytes.split_first_chunk::<8>().ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(u64::from_le_bytes(*head))
 }
@@ -90,11 +90,13 @@ pub fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
     if head & 0x80 != 0 {
         let rest = take_varint(bytes)?;
         if rest >> 59 != 0 {
-            return Err(DecodeError("scaled number"));
+            return Err(DecodeError("scaled number overflows 64 bits"));
         }
         mantissa |= rest << 5;
     }
-    mantissa.checked_mul(1000u64.pow(u32::from(head & 3))).ok_or(DecodeError("scaled number"))
+    mantissa
+        .checked_mul(1000u64.pow(u32::from(head & 3)))
+        .ok_or(DecodeError("scaled number overflows 64 bits"))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl BinaryCodec for TagFilter {
 
 fn take_filter(bytes: &mut &[u8], depth: u32) -> Result<TagFilter, Malformed> {
     if depth > FILTER_DEPTH_MAX {
-        return Err(Malformed("tag filter too deep"));
+        return Err(Malformed("tag filter is nested too deeply"));
     }
     let number = take_byte(bytes)?;
     Ok(match number {
@@ -54,6 +54,6 @@ fn take_filter(bytes: &mut &[u8], depth: u32) -> Result<TagFilter, Malformed> {
             if number == 4 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
         }
         6 => TagFilter::Constant(BinaryCodec::take(bytes)?),
-        _ => return Err(Malformed("tag filter")),
+        _ => return Err(Malformed("unknown tag filter kind")),
     })
 }

@@ -13,7 +13,7 @@ use super::id::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
 use super::time::TimeRange;
 use super::varint::{put_varint, take_varint, unzigzag, zigzag};
 
-/// A decoding error. The string names the item that was being read.
+/// A decoding error. The string describes the problem and can be printed on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -27,7 +27,7 @@ pub trait BinaryCodec: Sized {
 /// Decodes one value. Fails if any bytes remain.
 pub fn decode_exact<T: BinaryCodec>(mut bytes: &[u8]) -> Result<T, Malformed> {
     let value = T::take(&mut bytes)?;
-    if bytes.is_empty() { Ok(value) } else { Err(Malformed("trailing bytes")) }
+    if bytes.is_empty() { Ok(value) } else { Err(Malformed("unexpected trailing bytes")) }
 }
 
 /// Encodes one value into a new buffer.
@@ -43,7 +43,7 @@ impl BinaryCodec for u64 {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        take_varint(bytes).ok_or(Malformed("varint"))
+        take_varint(bytes).ok_or(Malformed("invalid varint"))
     }
 }
 
@@ -53,7 +53,7 @@ impl BinaryCodec for u32 {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        u32::try_from(u64::take(bytes)?).map_err(|_| Malformed("number too large"))
+        u32::try_from(u64::take(bytes)?).map_err(|_| Malformed("number is too large"))
     }
 }
 
@@ -76,7 +76,7 @@ impl BinaryCodec for bool {
         match take_byte(bytes)? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("boolean")),
+            _ => Err(Malformed("invalid boolean")),
         }
     }
 }
@@ -88,8 +88,8 @@ impl BinaryCodec for Vec<u8> {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let length = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("length"))?;
-        let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("length"))?;
+        let length = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("length is too large"))?;
+        let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
         *bytes = rest;
         Ok(head.to_vec())
     }
@@ -102,7 +102,7 @@ impl BinaryCodec for String {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        String::from_utf8(Vec::take(bytes)?).map_err(|_| Malformed("UTF-8 string"))
+        String::from_utf8(Vec::take(bytes)?).map_err(|_| Malformed("string is not valid UTF-8"))
     }
 }
 
@@ -129,7 +129,7 @@ impl<T: BinaryCodec> BinaryCodec for Vec<T> {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let count = u64::take(bytes)?;
         if count > bytes.len() as u64 {
-            return Err(Malformed("count"));
+            return Err(Malformed("item count exceeds the data length"));
         }
         (0..count).map(|_| T::take(bytes)).collect()
     }
@@ -169,7 +169,7 @@ impl<T: BinaryCodec> BinaryCodec for Arc<T> {
 }
 
 pub fn take_byte(bytes: &mut &[u8]) -> Result<u8, Malformed> {
-    let (byte, rest) = bytes.split_first().ok_or(Malformed("truncated"))?;
+    let (byte, rest) = bytes.split_first().ok_or(Malformed("unexpected end of data"))?;
     *bytes = rest;
     Ok(*byte)
 }
@@ -217,7 +217,7 @@ macro_rules! binary_enum {
             fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
                 match $crate::model::binary::take_byte(bytes)? {
                     $($number => Ok($type::$variant),)*
-                    _ => Err($crate::model::binary::Malformed(stringify!($type))),
+                    _ => Err($crate::model::binary::Malformed(concat!("unknown ", stringify!($type)))),
                 }
             }
         }

@@ -49,13 +49,13 @@ pub fn take_numbers<const BYTES: usize, T: Number<BYTES>>(
     bytes: &mut &[u8],
     count: usize,
 ) -> Result<Vec<T>, Malformed> {
-    let length = count.checked_mul(BYTES).ok_or(Malformed("numbers"))?;
+    let length = count.checked_mul(BYTES).ok_or(Malformed("value count is too large"))?;
     let taken = take_bytes(bytes, length)?;
     Ok(taken.as_chunks().0.iter().map(|number| T::from_bytes(*number)).collect())
 }
 
 fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
-    let (taken, rest) = bytes.split_at_checked(length).ok_or(Malformed("truncated"))?;
+    let (taken, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
     *bytes = rest;
     Ok(taken)
 }
@@ -66,7 +66,7 @@ impl BinaryCodec for FieldType {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Self::from_byte(take_byte(bytes)?).ok_or(Malformed("field type"))
+        Self::from_byte(take_byte(bytes)?).ok_or(Malformed("unknown field type"))
     }
 }
 
@@ -116,7 +116,7 @@ impl BinaryCodec for Column {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let field_type = FieldType::take(bytes)?;
-        let rows = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("rows"))?;
+        let rows = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("row count is too large"))?;
         let present = if bool::take(bytes)? { Some(take_bitmap(bytes, rows)?) } else { None };
         let data = match field_type {
             FieldType::Float => ColumnData::Float(take_numbers(bytes, rows)?),
@@ -125,14 +125,14 @@ impl BinaryCodec for Column {
             FieldType::Boolean => {
                 let values = take_bytes(bytes, rows)?;
                 if values.iter().any(|value| *value > 1) {
-                    return Err(Malformed("boolean"));
+                    return Err(Malformed("invalid boolean"));
                 }
                 ColumnData::Boolean(values.iter().map(|value| *value == 1).collect())
             }
             FieldType::String => {
                 let ends: Vec<u32> = take_numbers(bytes, rows)?;
                 if !ends.is_sorted() {
-                    return Err(Malformed("string offsets"));
+                    return Err(Malformed("string offsets are out of order"));
                 }
                 let strings = take_bytes(bytes, ends.last().map_or(0, |end| *end as usize))?.to_vec();
                 ColumnData::String(StringColumn { ends, bytes: strings })
@@ -146,5 +146,9 @@ fn take_bitmap(bytes: &mut &[u8], rows: usize) -> Result<Bitmap, Malformed> {
     let words: Vec<u64> = take_numbers(bytes, rows.div_ceil(64))?;
     let has_excess_bits =
         !rows.is_multiple_of(64) && words.last().is_some_and(|word| word >> (rows % 64) != 0);
-    if has_excess_bits { Err(Malformed("bitmap")) } else { Ok(Bitmap { words, len: rows }) }
+    if has_excess_bits {
+        Err(Malformed("bitmap has bits set beyond the last row"))
+    } else {
+        Ok(Bitmap { words, len: rows })
+    }
 }

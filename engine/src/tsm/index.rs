@@ -254,7 +254,7 @@ impl TopLevel {
 
     /// Decodes the top level. All pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("malformed top-level index");
+        const BAD: DecodeError = DecodeError("invalid top-level index");
         let bytes = &mut bytes;
         let count = take_length(bytes)?;
         let mut pages: Vec<TopEntry> = Vec::with_capacity(count);
@@ -466,7 +466,7 @@ impl IndexPage {
         entries: Range<usize>,
         mut visit: impl FnMut(BlockInfo),
     ) -> Result<(), DecodeError> {
-        const BAD: DecodeError = DecodeError("malformed block entry");
+        const BAD: DecodeError = DecodeError("invalid block entry");
         let end = entries.end;
         let mut bytes = self.bytes.get(entries).ok_or(BAD)?;
         let head = take_varint(&mut bytes)?;

@@ -182,7 +182,7 @@ impl Schema {
 
     /// Decodes the schema section. All tag pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("malformed schema");
+        const BAD: DecodeError = DecodeError("invalid schema");
         let bytes = &mut bytes;
         let take_name = |bytes: &mut &[u8]| -> Result<Vec<u8>, DecodeError> {
             let length = take_length(bytes)?;

@@ -43,7 +43,7 @@ impl BinaryCodec for DigestStatus {
             0 => Self::Pending,
             1 => Self::Uncompacted,
             2 => Self::Ready(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("shard digest")),
+            _ => return Err(Malformed("unknown shard digest state")),
         })
     }
 }

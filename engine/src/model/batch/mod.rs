@@ -70,7 +70,7 @@ impl Batch {
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, BatchError> {
         let header = Header::read(&bytes)?;
         if header.length as usize != bytes.len() {
-            return Err(BatchError("length"));
+            return Err(BatchError("batch length does not match its header"));
         }
         let series_at = HEADER_BYTES;
         let shapes_at = series_at + header.series_bytes as usize;
@@ -86,7 +86,7 @@ impl Batch {
             at = check_shape(&bytes, at, rows_at)?;
         }
         if at != rows_at {
-            return Err(BatchError("shape table"));
+            return Err(BatchError("shape table has the wrong length"));
         }
         let mut batch = Self { bytes, shapes, rows_at: rows_at as u32, times: NO_TIMES };
         batch.times = batch.check_rows(&header)?;
@@ -100,9 +100,9 @@ impl Batch {
         // Consecutive rows usually share a shape, so cache the properties of the last one.
         let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
         for _ in 0..header.rows {
-            let (row, after) = take_row(rest, &mut previous).ok_or(BatchError("row"))?;
+            let (row, after) = take_row(rest, &mut previous).ok_or(BatchError("invalid row"))?;
             if row.series >= header.series || row.shape as usize >= self.shapes.len() {
-                return Err(BatchError("row reference"));
+                return Err(BatchError("row refers to an unknown series or shape"));
             }
             if row.shape != last_shape {
                 (last_shape, fixed_length) = (row.shape, values_length(self.shape(row.shape)));
@@ -117,7 +117,7 @@ impl Batch {
             rest = after;
         }
         if !rest.is_empty() {
-            return Err(BatchError("rows"));
+            return Err(BatchError("trailing bytes after the last row"));
         }
         Ok(times)
     }
@@ -391,7 +391,7 @@ impl Header {
             return Err(BatchError("truncated header"));
         }
         if le_u16(bytes, 0) != MAGIC {
-            return Err(BatchError("magic"));
+            return Err(BatchError("invalid magic number"));
         }
         if bytes[2] != FORMAT || bytes[3] & !CHECKED != 0 {
             return Err(BatchError("unknown format"));
@@ -427,36 +427,36 @@ impl Header {
 /// Validates that a series table has exactly `count` entries.
 fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
     if count as usize > bytes.len() / SERIES_BYTES_MIN {
-        return Err(BatchError("series table"));
+        return Err(BatchError("series count exceeds the series table size"));
     }
     let mut key_length = 0;
     for _ in 0..count {
-        let mut rest = bytes.get(8..).ok_or(BatchError("series key"))?;
+        let mut rest = bytes.get(8..).ok_or(BatchError("truncated series entry"))?;
         let shared = take_varint(&mut rest).filter(|shared| *shared <= key_length);
-        let shared = shared.ok_or(BatchError("series key"))?;
+        let shared = shared.ok_or(BatchError("invalid series key prefix length"))?;
         let length = take_varint(&mut rest).filter(|length| *length <= rest.len() as u64);
-        let length = length.ok_or(BatchError("series key"))?;
+        let length = length.ok_or(BatchError("invalid series key length"))?;
         key_length = shared + length;
         // Prefix compression lets a few bytes represent a long key, so limit the expanded size of untrusted
         // input.
         if key_length > KEY_BYTES_MAX as u64 {
-            return Err(BatchError("series key"));
+            return Err(BatchError("series key is too long"));
         }
         bytes = &rest[length as usize..];
     }
-    if bytes.is_empty() { Ok(()) } else { Err(BatchError("series table")) }
+    if bytes.is_empty() { Ok(()) } else { Err(BatchError("series table has trailing bytes")) }
 }
 
 /// Validates the shape at offset `at` and returns the offset of the next one.
 fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError> {
-    let truncated = BatchError("shape");
+    let truncated = BatchError("truncated shape");
     let u16_at = |at: usize| (at + 2 <= end).then(|| le_u16(bytes, at) as usize).ok_or(truncated.clone());
     let mut at = at + 2 + u16_at(at)?;
     let fields = u16_at(at)?;
     at += 2;
     for _ in 0..fields {
         if at >= end || FieldType::from_byte(bytes[at]).is_none() {
-            return Err(BatchError("field type"));
+            return Err(BatchError("missing or unknown field type"));
         }
         at += 3 + u16_at(at + 1)?;
     }
@@ -474,7 +474,7 @@ fn values_length(shape: ShapeRef<'_>) -> Option<usize> {
 
 fn check_values(shape: ShapeRef<'_>, mut values: &[u8]) -> Result<(), BatchError> {
     for (field_type, _) in shape.fields() {
-        let length = value_length(values, field_type).ok_or(BatchError("value"))?;
+        let length = value_length(values, field_type).ok_or(BatchError("invalid field value"))?;
         values = &values[length..];
     }
     if values.is_empty() { Ok(()) } else { Err(BatchError("trailing bytes after a row's values")) }

@@ -76,7 +76,7 @@ impl BinaryCodec for ScanColumn {
                 cast: BinaryCodec::take(bytes)?,
             },
             1 => Self::Tag { name: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("scan column")),
+            _ => return Err(Malformed("unknown scan column kind")),
         })
     }
 }
@@ -88,7 +88,8 @@ impl BinaryCodec for PartialCall {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let column = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("aggregate column index"))?;
+        let column = usize::try_from(u64::take(bytes)?)
+            .map_err(|_| Malformed("aggregate column index is too large"))?;
         Ok(Self { column, kind: BinaryCodec::take(bytes)? })
     }
 }
@@ -113,7 +114,7 @@ impl BinaryCodec for ScanOutput {
         Ok(match take_byte(bytes)? {
             0 => Self::Rows { limit: BinaryCodec::take(bytes)?, lookahead: BinaryCodec::take(bytes)? },
             1 => Self::Partials { window: BinaryCodec::take(bytes)?, calls: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("scan output")),
+            _ => return Err(Malformed("unknown scan output kind")),
         })
     }
 }
@@ -145,7 +146,7 @@ impl BinaryCodec for SchemaQueryKind {
             3 => Self::TagValues { keys: BinaryCodec::take(bytes)? },
             4 => Self::Cost,
             5 => Self::TopSeries { order: BinaryCodec::take(bytes)?, rows: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("schema query kind")),
+            _ => return Err(Malformed("unknown schema query kind")),
         })
     }
 }
@@ -165,7 +166,7 @@ impl BinaryCodec for SeriesOrder {
         Ok(match take_byte(bytes)? {
             0 => Self::Tags,
             1 => Self::TagSets(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("series order")),
+            _ => return Err(Malformed("unknown series order")),
         })
     }
 }
@@ -203,7 +204,7 @@ impl BinaryCodec for SchemaQueryReply {
             2 => Self::Series(BinaryCodec::take(bytes)?),
             3 => Self::TagValues(BinaryCodec::take(bytes)?),
             4 => Self::Cost(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("schema query reply")),
+            _ => return Err(Malformed("unknown schema query reply")),
         })
     }
 }
@@ -251,7 +252,7 @@ impl BinaryCodec for Expr {
 
 fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
     if depth > EXPR_DEPTH_MAX {
-        return Err(Malformed("expression too deep"));
+        return Err(Malformed("expression is nested too deeply"));
     }
     let take_child = |bytes: &mut &[u8]| take_expr(bytes, depth + 1);
     Ok(match take_byte(bytes)? {
@@ -271,7 +272,7 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
             let (name, count) = (BinaryCodec::take(bytes)?, u64::take(bytes)?);
             Expr::Call { name, arguments: (0..count).map(|_| take_child(bytes)).collect::<Result<_, _>>()? }
         }
-        _ => return Err(Malformed("expression")),
+        _ => return Err(Malformed("unknown expression kind")),
     })
 }
 
@@ -315,15 +316,15 @@ impl BinaryCodec for ScanChunk {
                 let is_consistent = columns.iter().all(|column| column.len() == rows)
                     && series.iter().all(|at| (*at as usize) < series_keys.len());
                 let chunk = Self::Rows { group, times, columns, series, series_keys };
-                if is_consistent { Ok(chunk) } else { Err(Malformed("row chunk")) }
+                if is_consistent { Ok(chunk) } else { Err(Malformed("inconsistent row chunk")) }
             }
             1 => {
                 let partials = Vec::<PartialColumn>::take(bytes)?;
                 let is_consistent = partials.iter().all(|partial| partial.values.len() == rows);
                 let chunk = Self::Partials { group, windows: times, partials };
-                if is_consistent { Ok(chunk) } else { Err(Malformed("partial aggregate chunk")) }
+                if is_consistent { Ok(chunk) } else { Err(Malformed("inconsistent partial aggregate chunk")) }
             }
-            _ => Err(Malformed("scan chunk kind")),
+            _ => Err(Malformed("unknown scan chunk kind")),
         }
     }
 }
@@ -339,7 +340,7 @@ impl BinaryCodec for PartialColumn {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let (values, times) = (Column::take(bytes)?, take_times(bytes)?);
         if !times.is_empty() && times.len() != values.len() {
-            return Err(Malformed("partial aggregate timestamps"));
+            return Err(Malformed("timestamp and value counts differ in a partial aggregate"));
         }
         Ok(Self { values, times, tied: BinaryCodec::take(bytes)? })
     }
@@ -351,7 +352,7 @@ fn put_times(out: &mut Vec<u8>, times: &[i64]) {
 }
 
 fn take_times(bytes: &mut &[u8]) -> Result<Vec<i64>, Malformed> {
-    let count = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("timestamp count"))?;
+    let count = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("timestamp count is too large"))?;
     take_numbers(bytes, count)
 }
 

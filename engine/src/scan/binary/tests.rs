@@ -283,7 +283,7 @@ fn bad_string_offsets_and_oversized_input_are_rejected() {
         assert!(decode_exact::<Column>(&encode(&strings(ends))).is_err());
     }
     // Each byte starts another nested `Expr::Matches`.
-    assert_eq!(decode_exact::<Expr>(&[5; 100_000]), Err(Malformed("expression too deep")));
+    assert_eq!(decode_exact::<Expr>(&[5; 100_000]), Err(Malformed("expression is nested too deeply")));
     assert!(
         decode_exact::<Column>(&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f, 0]).is_err(),
         "a row count larger than the input must be rejected"
