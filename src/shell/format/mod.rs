@@ -8,6 +8,7 @@
 mod column;
 mod csv;
 mod escape;
+mod formatter;
 mod json;
 mod line_protocol;
 mod markdown;
@@ -16,11 +17,8 @@ mod table;
 mod tabwriter;
 mod vertical;
 
-use std::io::{self, Write};
-
-use super::response::{QueryResponse, Series, value_to_string};
-
 pub use escape::escape_controls;
+pub use formatter::Formatter;
 pub use json::string as json_string;
 pub use line_protocol::{Schema, SchemaSource};
 pub use tabwriter::Tabwriter;
@@ -64,14 +62,6 @@ impl Format {
     }
 }
 
-/// Renders a query response as text.
-pub trait Formatter {
-    fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()>;
-
-    /// Writes any buffered output. Call it after the last chunk.
-    fn finish(&mut self, out: &mut dyn Write) -> io::Result<()>;
-}
-
 /// Settings and terminal properties that formatters depend on.
 pub struct FormatContext {
     pub pretty: bool,
@@ -94,33 +84,6 @@ pub fn formatter(format: Format, context: FormatContext) -> Box<dyn Formatter> {
         Format::Vertical => Box::new(vertical::Vertical::default()),
         Format::Markdown => Box::new(markdown::Markdown::default()),
     }
-}
-
-/// Prints the server's messages as `influx` does.
-fn write_messages(response: &QueryResponse, out: &mut dyn Write) -> io::Result<()> {
-    for message in response.results.iter().flat_map(|result| &result.messages) {
-        writeln!(out, "{}: {}.", message.level, message.text)?;
-    }
-    Ok(())
-}
-
-/// Returns the column names with the tag keys inserted, and the corresponding tag values.
-fn columns_with_tags(series: &Series) -> (Vec<String>, Vec<String>) {
-    let tags = series.sorted_tags();
-    // Time stays the first column.
-    let at = usize::from(series.columns.first().is_some_and(|first| first == "time"));
-    let mut columns: Vec<String> = series.columns.clone();
-    columns.splice(at..at, tags.iter().map(|(key, _)| (*key).to_owned()));
-    (columns, tags.iter().map(|(_, value)| (*value).to_owned()).collect())
-}
-
-/// Returns the cells of a row, with the tag values inserted after the time column.
-fn row_with_tags(series: &Series, row: &[serde_json::Value], tags: &[String]) -> Vec<String> {
-    let at = usize::from(series.columns.first().is_some_and(|first| first == "time")).min(row.len());
-    let mut cells: Vec<String> = row[..at].iter().map(value_to_string).collect();
-    cells.extend(tags.iter().cloned());
-    cells.extend(row[at..].iter().map(value_to_string));
-    cells
 }
 
 #[cfg(test)]

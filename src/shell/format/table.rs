@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use unicode_width::UnicodeWidthStr;
 
 use super::escape::escape_controls;
+use super::formatter::{Formatter, columns_with_tags, row_with_tags, write_messages};
 use super::vertical::Vertical;
-use super::{Formatter, columns_with_tags, row_with_tags, write_messages};
 use crate::response::{QueryResponse, Series};
 
 /// Tables up to this width never switch to the vertical layout.

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use unicode_width::UnicodeWidthStr;
 
 use super::escape::escape_controls;
-use super::{Formatter, columns_with_tags, row_with_tags, write_messages};
+use super::formatter::{Formatter, columns_with_tags, row_with_tags, write_messages};
 use crate::response::{QueryResponse, Series};
 
 #[derive(Default)]
