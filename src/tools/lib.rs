@@ -2,17 +2,16 @@
 //! `inspect`.
 //!
 //! The tools use blocking I/O and do not depend on the server's per-core runtime. They either connect to a
-//! running server or start a private one on a stopped server's directories. An import processes one shard
-//! group at a time:
+//! running server or start a private one on a stopped server's directories.
 //!
 //! ```text
-//! source.rs   finds the shards in InfluxDB's directories or backups (archives.rs)
-//! inputs.rs   merges a group's TSM files and WAL into a sorted stream of series
-//! columns.rs  converts a series to rows
-//! shard_writer.rs   writes rows to Tidemark TSM files, one or more per target shard
-//! convert.rs  runs these steps, verifies the files, and uploads them (admin_client.rs)
+//! backup/   backup and restore
+//! import/   import-influxdb
+//! export/   export-influxdb
+//! inspect/  inspect
+//! common/   code that several commands share; no command uses another command's directory
+//! tsm1/     InfluxDB's file formats
 //! ```
-//! Each result is recorded on disk (work_dir.rs), so an interrupted import can resume.
 
 // These macros panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -24,8 +23,9 @@ mod import;
 mod inspect;
 pub mod tsm1;
 
-pub use backup::create::{backup, is_backup, is_data_directory};
+pub use backup::create::backup;
 pub use backup::restore::restore;
+pub use common::backup_dir::{is_backup, is_data_directory};
 pub use export::export_influxdb;
 pub use import::import_influxdb;
 pub use inspect::inspect;

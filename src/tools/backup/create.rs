@@ -1,10 +1,5 @@
-//! `tidemarkd backup`: online backup. A backup has the same layout as a server's data directory:
+//! `tidemarkd backup`: online backup, in the layout that common/backup_dir.rs describes.
 //!
-//! ```text
-//! .tidemark-backup           marks the directory as a backup (directory.rs)
-//! catalogue                  cluster metadata at the start of the backup
-//! data/<group>/<shard>/      the shard's manifest and its TSM files
-//! ```
 //! TSM files are immutable and their numbers are never reused, so a repeated or resumed backup downloads only
 //! new files. A shard's manifest is written only after all of its files have been downloaded and verified. An
 //! unavailable shard is reported, and the backup continues with the others.
@@ -26,16 +21,20 @@ use tidemark_engine::disk::uring::sync_dir;
 use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_meta::codec::{decode_data, encode_data};
-use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_meta::codec::encode_data;
+use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
 use crate::common::admin_client::{RetryPolicy, ShardReplica, Target};
 use crate::common::args::{Flags, Login};
+use crate::common::backup_dir::{
+    MANIFEST, MARKER, METADATA_FILE, describe_group, is_backup, is_data_directory, live_groups,
+    read_metadata, shard_dir,
+};
 use crate::common::owned_dir::{
     Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
 };
-use crate::common::progress::size;
+use crate::common::units::size;
 use crate::{Result, with_path};
 
 const HELP: &str = "\
@@ -70,10 +69,6 @@ const PART_BYTES: u64 = 1 << 20;
 
 /// Attempts per shard. An attempt fails if, for example, compaction deletes a file during the download.
 const MAX_ATTEMPTS: usize = 5;
-
-const MARKER: &str = ".tidemark-backup";
-pub const METADATA_FILE: &str = "catalogue";
-pub const MANIFEST: &str = "manifest";
 
 /// Size of the TSM footer, whose checksums cover the rest of the file.
 const FOOTER: u64 = FOOTER_BYTES as u64;
@@ -118,16 +113,6 @@ fn can_adopt(path: &Path, listing: &Listing) -> bool {
     // Shards behind a link may belong to another backup.
     let owns_files = listing.files.is_empty() || has_data(&listing.files) && !path.join("data").is_symlink();
     owns_files && !has_data(&listing.foreign)
-}
-
-/// Returns whether the directory holds a backup of this or an earlier release.
-pub fn is_backup(path: &Path) -> bool {
-    path.join(MARKER).is_file() || path.join(METADATA_FILE).is_file() && read_metadata(path).is_ok()
-}
-
-/// Returns whether a server has run with this data directory.
-pub fn is_data_directory(path: &Path) -> bool {
-    path.join("lock").is_file() && fs::symlink_metadata(path.join("wal")).is_ok()
 }
 
 /// Fails if the shards in `path` belong to a server or another backup. They have the same names as this
@@ -310,53 +295,6 @@ fn retain_groups(data: &mut ClusterMeta, is_wanted: impl Fn(&ShardGroupInfo) -> 
             Arc::make_mut(policy).shard_groups.retain(|group| is_wanted(group));
         }
     }
-}
-
-/// Reads the metadata of a backup.
-pub fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
-    let path = dir.join(METADATA_FILE);
-    let bytes = fs::read(&path).map_err(with_path(&path))?;
-    decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
-}
-
-type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
-
-fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
-    let policies = data
-        .databases
-        .iter()
-        .flat_map(|database| database.retention_policies.iter().map(move |policy| (&**database, &**policy)));
-    policies
-        .flat_map(|(database, policy)| policy.live_groups().map(move |group| (database, policy, &**group)))
-}
-
-fn describe_group((database, policy, group): Group<'_>) -> String {
-    let start = chrono::DateTime::from_timestamp_nanos(group.start).format("%Y-%m-%dT%H:%M:%SZ");
-    format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
-}
-
-/// Returns a shard's directory, relative to the backup root.
-pub fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
-    format!("data/{}/{}", group.id, shard.id)
-}
-
-/// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
-pub fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
-    let mut has_all = true;
-    for group in live_groups(data) {
-        let shards = &group.2.shards;
-        let is_present = |shard: &&ShardInfo| dir.join(shard_dir(group.2, shard)).join(MANIFEST).is_file();
-        let missing = shards.len() - shards.iter().filter(is_present).count();
-        if missing > 0 {
-            outln!(
-                "MISSING: {}: {missing} of {} shards are not in the backup",
-                describe_group(group),
-                shards.len()
-            );
-            has_all = false;
-        }
-    }
-    has_all
 }
 
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.

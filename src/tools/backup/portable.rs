@@ -11,8 +11,8 @@ use prost::Message;
 use serde_json::{Value, json};
 use tidemark_meta::ClusterMeta;
 
+use crate::common::influxdb_dir::{to_influxdb_meta, write_values};
 use crate::common::owned_dir::{private_file, write_private};
-use crate::export::{to_influxdb_meta, write_values};
 use crate::tsm1::meta::PortableMeta;
 use crate::{Result, with_path};
 

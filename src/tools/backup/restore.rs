@@ -18,9 +18,9 @@ use tidemark_meta::{
     ClusterMeta, Command, DatabaseInfo, RetentionPolicyInfo, RetentionPolicySpec, ShardGroupInfo,
 };
 
-use super::create::{MANIFEST, check_complete, read_metadata, shard_dir};
 use crate::common::admin_client::Target;
 use crate::common::args::{Flags, Login};
+use crate::common::backup_dir::{MANIFEST, check_complete, read_metadata, shard_dir};
 use crate::common::offline_server::OfflineServer;
 use crate::common::shard_groups::{RequiredRange as WantedSpan, ensure_shard_groups};
 use crate::common::shard_writer::ShardWriters;

@@ -1,30 +1,27 @@
 //! `tidemarkd export-influxdb`: converts a stopped server or a backup to an InfluxDB 1.x directory. It writes
 //! `meta/meta.db` and the TSM files of each shard; influxd rebuilds everything else.
 
-pub mod tsm1_files;
-
 use std::fs;
 use std::io::ErrorKind;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use futures_lite::future::block_on;
 use tidemark_cli::{errln, out, outln};
 use tidemark_config::EffectiveConfig;
-use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
-use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
-use super::backup::create::{check_complete, read_metadata};
 use super::common::admin_client::{RetryPolicy, Target};
 use super::common::args::Flags;
+use super::common::backup_dir::{check_complete, read_metadata};
 use super::common::file_owner::{Owner, create_owned_dir};
+use super::common::influxdb_dir::{to_influxdb_meta, write_values};
 use super::common::offline_server::OfflineServer;
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::work_dir::WorkDir;
 use super::{Result, with_path};
-use crate::tsm1::meta as theirs;
 
 const HELP: &str = "\
 Writes the data of a stopped server as the folder of an influxd 1.x: databases, retention policies, users, continuous queries,
@@ -39,9 +36,6 @@ FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [da
     -backup <folder>
             Of a backup instead, which `tidemarkd backup` has written: of a cluster it has everything.
 ";
-
-/// The bcrypt cost that influxd uses.
-const BCRYPT_COST: u32 = 10;
 
 /// Runs `export-influxdb` and exits with 0 if nothing is missing.
 pub fn export_influxdb(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
@@ -134,15 +128,6 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
     Ok(owner)
 }
 
-/// Validates a database or retention policy name for use as a directory name. The server rejects names that
-/// are paths, but a corrupt backup may contain one that escapes the output directory.
-fn directory_name(name: &str) -> Result<&str> {
-    match Path::new(name).components().next() {
-        Some(Component::Normal(first)) if first == name => Ok(name),
-        _ => Err(format!("the metadata has an invalid name: {name:?}")),
-    }
-}
-
 fn write(data: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
     let owner = create_output(dir)?;
     let scratch = std::path::absolute(scratch).map_err(with_path(scratch))?;
@@ -156,130 +141,4 @@ fn write(data: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<
         outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
     }
     owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(with_path(dir))
-}
-
-/// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
-/// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
-/// to `root`.
-pub fn write_values(
-    data: &ClusterMeta,
-    root: &Path,
-    scratch: &str,
-    dir: &Path,
-) -> Result<Vec<(String, String, u64)>> {
-    let disk = BlockingDisk::new(root);
-    let mut all = Vec::new();
-    for database in &data.databases {
-        for policy in &database.retention_policies {
-            let mut sum = 0;
-            for group in policy.live_groups() {
-                let mut files = Vec::new();
-                for shard in &group.shards {
-                    let shard_path = format!("data/{}/{}", group.id, shard.id);
-                    let merged = format!("{scratch}/{}.tsm", shard.id);
-                    let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
-                        .map_err(|error| error.to_string())?;
-                    files.extend(file);
-                }
-                let output_dir = dir
-                    .join("data")
-                    .join(directory_name(&database.name)?)
-                    .join(directory_name(&policy.name)?)
-                    .join(group.id.0.to_string());
-                fs::create_dir_all(&output_dir).map_err(with_path(&output_dir))?;
-                sum += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
-                for merged in files.iter().filter(|file| !file.starts_with("data/")) {
-                    fs::remove_file(root.join(merged)).map_err(with_path(root))?;
-                }
-            }
-            all.push((database.name.clone(), policy.name.clone(), sum));
-        }
-    }
-    Ok(all)
-}
-
-/// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub fn to_influxdb_meta(data: &ClusterMeta) -> Result<(theirs::InfluxMeta, Vec<String>)> {
-    let mut locked_out = Vec::new();
-    let mut users = Vec::new();
-    for user in &data.users {
-        let hash = match user.hash.starts_with("$2") {
-            true => user.hash.clone(),
-            false => {
-                locked_out.push(user.name.clone());
-                // Hash a random password, which locks the account.
-                let unknown: [u8; 32] = std::array::from_fn(|_| random_byte());
-                bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
-            }
-        };
-        let privileges = user.privileges.iter().map(|(database, privilege)| theirs::Privilege {
-            database: database.clone(),
-            privilege: match privilege {
-                Privilege::None => 0,
-                Privilege::Read => 1,
-                Privilege::Write => 2,
-                Privilege::All => 3,
-            },
-        });
-        users.push(theirs::User {
-            name: user.name.clone(),
-            hash,
-            admin: user.admin,
-            privileges: privileges.collect(),
-        });
-    }
-    let databases = data.databases.iter().map(|database| theirs::Database {
-        name: database.name.clone(),
-        default_policy: database.default_retention_policy.clone(),
-        policies: database.retention_policies.iter().map(|policy| to_influxdb_policy(policy)).collect(),
-        continuous_queries: database
-            .continuous_queries
-            .iter()
-            .map(|query| theirs::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
-            .collect(),
-    });
-    let metadata = theirs::InfluxMeta {
-        term: 1,
-        index: data.index,
-        cluster_id: data.cluster_id,
-        databases: databases.collect(),
-        users,
-        last_node_id: 0,
-        last_group_id: data.last_shard_group_id,
-        last_shard_id: data.last_shard_group_id,
-    };
-    Ok((metadata, locked_out))
-}
-
-/// Returns a random byte derived from the standard library's hash keys.
-fn random_byte() -> u8 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(0) as u8
-}
-
-/// Converts a retention policy. Each shard group gets a single shard with the group's id.
-fn to_influxdb_policy(policy: &tidemark_meta::RetentionPolicyInfo) -> theirs::Policy {
-    let groups = policy.live_groups().map(|group| theirs::Group {
-        id: group.id.0,
-        start: group.start,
-        end: group.end,
-        deleted_at: 0,
-        shards: vec![theirs::Shard { id: group.id.0 }],
-    });
-    let subscriptions = policy.subscriptions.iter().map(|subscription| theirs::Subscription {
-        name: subscription.name.clone(),
-        mode: match subscription.mode {
-            SubscriptionMode::All => "ALL".to_owned(),
-            SubscriptionMode::Any => "ANY".to_owned(),
-        },
-        destinations: subscription.destinations.clone(),
-    });
-    theirs::Policy {
-        name: policy.name.clone(),
-        duration: policy.duration,
-        group_duration: policy.shard_group_duration,
-        replicas: policy.replica_n,
-        groups: groups.collect(),
-        subscriptions: subscriptions.collect(),
-    }
 }

@@ -6,6 +6,16 @@
 //! 3. Import values that are outside their shard group's time range. They come last, so they lose any
 //!    conflict.
 //! 4. Start continuous queries, subscriptions and retention enforcement.
+//!
+//! The import processes one shard group at a time:
+//!
+//! ```text
+//! source.rs         finds the shards in InfluxDB's directories or backups (archives.rs)
+//! merged_input.rs   merges a group's TSM files and WAL into a sorted stream of series
+//! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
+//! convert.rs        runs these steps, verifies the files, and uploads them
+//! ```
+//! Each result is recorded in the work directory, so an interrupted import can resume.
 
 pub mod archives;
 pub mod convert;
@@ -13,6 +23,7 @@ pub mod estimate;
 pub mod fields;
 pub mod merged_input;
 pub mod metadata;
+mod progress;
 pub mod series_reader;
 pub mod skipped;
 pub mod source;
@@ -31,7 +42,6 @@ use super::Result;
 use super::common::admin_client::Target;
 use super::common::args::{Flags, Login};
 use super::common::offline_server::OfflineServer;
-use super::common::progress;
 use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use super::common::work_dir::{TaskRecord, WorkDir};
 use convert::{ImportTask, convert, uncovered_time};

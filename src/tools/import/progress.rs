@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tidemark_cli::outln;
 
-use super::work_dir::{MeasurementTotals, TaskRecord};
-use crate::import::estimate::{Estimate, estimate_size};
-use crate::import::source::{Source, SourceGroup};
+use super::estimate::{Estimate, estimate_size};
+use super::source::{Source, SourceGroup};
+use crate::common::units::{size, time};
+use crate::common::work_dir::{MeasurementTotals, TaskRecord};
 
 /// A conservative import rate per core, so that the time estimate errs on the long side.
 const VALUES_PER_SECOND: u64 = 8_000_000;
@@ -33,7 +34,7 @@ pub fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
         }
     }
     let bytes: u64 = source.groups.iter().map(SourceGroup::bytes).sum();
-    let Estimate { values, corruptions: damages } = estimate_size(&source.groups);
+    let Estimate { values, corruptions } = estimate_size(&source.groups);
     // Archives are not scanned, so estimate from their size.
     let values = if values == 0 { bytes / VALUE_BYTES } else { values };
     let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
@@ -45,7 +46,7 @@ pub fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
         size(bytes / SIZE_RATIO),
         time(Duration::from_secs(seconds + 1))
     );
-    damages.iter().for_each(|corruption| outln!("corrupt: {corruption}"));
+    corruptions.iter().for_each(|corruption| outln!("corrupt: {corruption}"));
     source.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
@@ -89,23 +90,4 @@ pub fn table(records: &[(SourceGroup, TaskRecord)]) -> bool {
     lost.dedup();
     lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
     skipped > 0 || !lost.is_empty()
-}
-
-/// Formats a byte count with a suitable unit.
-pub fn size(bytes: u64) -> String {
-    match bytes {
-        ..10_000 => format!("{bytes} bytes"),
-        10_000..10_000_000 => format!("{} KB", bytes / 1_000),
-        10_000_000..10_000_000_000 => format!("{} MB", bytes / 1_000_000),
-        _ => format!("{} GB", bytes / 1_000_000_000),
-    }
-}
-
-fn time(took: Duration) -> String {
-    match took.as_secs() {
-        ..2 => format!("{:.1} s", took.as_secs_f64()),
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} minutes", seconds / 60),
-        seconds => format!("{} hours", seconds / 3_600),
-    }
 }

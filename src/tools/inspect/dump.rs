@@ -8,9 +8,10 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::versions::is_version;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
-use super::super::{Result, with_path};
+use super::output::{CorruptionLog, ignore_broken_pipe};
+use super::rows;
 use super::rows::Walk;
-use super::{CorruptionLog, rows};
+use crate::{Result, with_path};
 
 /// Dumps a file and returns whether it is free of corruption.
 pub fn run(path: &Path, with_values: bool) -> Result<bool> {
@@ -35,7 +36,7 @@ pub fn run(path: &Path, with_values: bool) -> Result<bool> {
             false => index(&reader, &mut out, &mut corruptions).await,
         }
     });
-    super::ignore_broken_pipe(written.and_then(|()| out.flush()))?;
+    ignore_broken_pipe(written.and_then(|()| out.flush()))?;
     Ok(corruptions.is_empty())
 }
 

@@ -23,10 +23,11 @@ use tidemark_influxql::quote_ident;
 use tidemark_shell::export::{policy_statement, write_context};
 use tidemark_shell::export_file::ExportFile;
 
-use super::super::{Result, with_path};
 use super::layout::{DataLayout, Shard};
+use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::temp_dir::Scratch;
-use super::{CorruptionLog, rows, wal};
+use super::{rows, wal};
+use crate::{Result, with_path};
 
 /// Runs the export and returns whether the data is free of corruption.
 pub fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
@@ -52,7 +53,7 @@ pub fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) ->
     };
     let written = written.and_then(|()| out.flush());
     drop(out);
-    super::ignore_broken_pipe(written.and_then(|()| commit(file, &corruptions)))?;
+    ignore_broken_pipe(written.and_then(|()| commit(file, &corruptions)))?;
     Ok(corruptions.is_empty())
 }
 

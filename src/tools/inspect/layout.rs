@@ -13,9 +13,9 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::store::offline;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
-use super::super::backup::create::{METADATA_FILE, read_metadata};
-use super::super::{Result, with_path};
-use super::CorruptionLog;
+use super::output::CorruptionLog;
+use crate::common::backup_dir::{METADATA_FILE, read_metadata};
+use crate::{Result, with_path};
 
 /// The directories and metadata of a stopped server or a backup.
 pub struct DataLayout {

@@ -3,25 +3,26 @@
 //!
 //! ```text
 //! layout.rs    locates the directories, metadata and shards
-//! report.rs   sizes and counts by shard group or measurement
-//! verify.rs   checksum verification
-//! dump.rs     the series and blocks of one file
-//! export.rs   line protocol export
-//! wal.rs   WAL replay into an overlay directory
+//! report.rs    sizes and counts by shard group or measurement
+//! verify.rs    checksum verification
+//! dump.rs      the series and blocks of one file
+//! export.rs    line protocol export
+//! wal.rs       WAL replay into an overlay directory
 //! temp_dir.rs  the temporary directory
-//! rows.rs     reads a file's rows, skipping corrupt parts
+//! rows.rs      reads a file's rows, skipping corrupt parts
+//! output.rs    reports corruption and output errors
 //! ```
 
 mod dump;
 mod export;
 mod layout;
+mod output;
 mod report;
 mod rows;
 mod temp_dir;
 mod verify;
 mod wal;
 
-use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -112,30 +113,5 @@ fn run(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<boo
         "verify" => verify::run(&layout, &shards),
         _ if flags.is_on("measurements") => report::by_measurement(&layout, &shards),
         _ => report::by_group(&layout, &shards),
-    }
-}
-
-/// Converts an output error to a message. Ignores a broken pipe, because the reader may exit early.
-fn ignore_broken_pipe(written: io::Result<()>) -> Result<()> {
-    match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(format!("failed to write output: {error}"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Prints and counts corruption as it is found.
-#[derive(Debug, Default)]
-struct CorruptionLog(u64);
-
-impl CorruptionLog {
-    fn report(&mut self, corruption: impl std::fmt::Display) {
-        self.0 += 1;
-        errln!("corrupt: {corruption}");
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0 == 0
     }
 }

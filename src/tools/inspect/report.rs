@@ -11,10 +11,10 @@ use tidemark_engine::model::series_key;
 use tidemark_engine::model::versions::is_version;
 use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
 
-use super::super::Result;
-use super::super::common::progress::size;
-use super::CorruptionLog;
 use super::layout::{DataLayout, Shard};
+use super::output::CorruptionLog;
+use crate::Result;
+use crate::common::units::size;
 
 type Reader = TsmReader<BlockingDisk>;
 

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use super::super::{Result, with_path};
+use crate::{Result, with_path};
 
 pub struct Scratch(pub PathBuf);
 

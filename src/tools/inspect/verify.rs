@@ -14,10 +14,10 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
 use tidemark_engine::wal::{WalOptions, WalReplay};
 
-use super::super::Result;
-use super::super::common::progress::size;
-use super::CorruptionLog;
 use super::layout::{DataLayout, Shard, describe_corruption};
+use super::output::CorruptionLog;
+use crate::Result;
+use crate::common::units::size;
 
 /// Counts of the files and bytes verified so far.
 #[derive(Default)]

@@ -13,9 +13,9 @@ use tidemark_engine::journal::Corruption;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{Placement, STANDALONE_WATERMARK, Store, StoreOptions};
 
-use super::super::Result;
-use super::CorruptionLog;
 use super::layout::{DataLayout, describe_corruption};
+use super::output::CorruptionLog;
+use crate::Result;
 
 /// Memory budget for the replay.
 const REPLAY_MEMORY_BYTES: u64 = 256 << 20;

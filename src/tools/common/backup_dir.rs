@@ -1,0 +1,77 @@
+//! Reads a backup directory, which has the same layout as a server's data directory:
+//!
+//! ```text
+//! .tidemark-backup           marks the directory as a backup (owned_dir.rs)
+//! `catalogue`                cluster metadata at the start of the backup
+//! data/<group>/<shard>/      the shard's manifest and its TSM files
+//! ```
+
+use std::fs;
+use std::path::Path;
+
+use tidemark_cli::outln;
+use tidemark_meta::codec::decode_data;
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+
+use crate::{Result, with_path};
+
+pub const MARKER: &str = ".tidemark-backup";
+pub const METADATA_FILE: &str = "catalogue";
+pub const MANIFEST: &str = "manifest";
+
+/// Returns whether the directory holds a backup of this or an earlier release.
+pub fn is_backup(path: &Path) -> bool {
+    path.join(MARKER).is_file() || path.join(METADATA_FILE).is_file() && read_metadata(path).is_ok()
+}
+
+/// Returns whether a server has run with this data directory.
+pub fn is_data_directory(path: &Path) -> bool {
+    path.join("lock").is_file() && fs::symlink_metadata(path.join("wal")).is_ok()
+}
+
+/// Reads the metadata of a backup.
+pub fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
+    let path = dir.join(METADATA_FILE);
+    let bytes = fs::read(&path).map_err(with_path(&path))?;
+    decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
+}
+
+pub type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
+
+pub fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
+    let policies = data
+        .databases
+        .iter()
+        .flat_map(|database| database.retention_policies.iter().map(move |policy| (&**database, &**policy)));
+    policies
+        .flat_map(|(database, policy)| policy.live_groups().map(move |group| (database, policy, &**group)))
+}
+
+pub fn describe_group((database, policy, group): Group<'_>) -> String {
+    let start = chrono::DateTime::from_timestamp_nanos(group.start).format("%Y-%m-%dT%H:%M:%SZ");
+    format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
+}
+
+/// Returns a shard's directory, relative to the backup root.
+pub fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
+    format!("data/{}/{}", group.id, shard.id)
+}
+
+/// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
+pub fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
+    let mut has_all = true;
+    for group in live_groups(data) {
+        let shards = &group.2.shards;
+        let is_present = |shard: &&ShardInfo| dir.join(shard_dir(group.2, shard)).join(MANIFEST).is_file();
+        let missing = shards.len() - shards.iter().filter(is_present).count();
+        if missing > 0 {
+            outln!(
+                "MISSING: {}: {missing} of {} shards are not in the backup",
+                describe_group(group),
+                shards.len()
+            );
+            has_all = false;
+        }
+    }
+    has_all
+}
