@@ -1,4 +1,4 @@
-//! The shell's process: arguments → shell::run; nothing else.
+//! Entry point of the shell.
 
 use std::process::ExitCode;
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
+use tidemark_cli::shell::Flags;
 use tidemark_influxql::quote_ident;
 
 use super::connection::{Connection, QueryRequest};
 use super::export_file::ExportFile;
-use super::flags::Flags;
 use super::format::{Format, FormatContext, SchemaSource, formatter};
 use super::query::schema_source;
 use super::response::{Series, value_to_string};

@@ -18,7 +18,6 @@ pub mod connection;
 mod editor;
 pub mod export;
 pub mod export_file;
-mod flags;
 mod format;
 mod highlight;
 mod history;
@@ -42,27 +41,27 @@ use std::io::{self, IsTerminal, Read};
 use std::process::ExitCode;
 
 use tidemark_cli::errln;
+use tidemark_cli::shell::{self as command_line, Flags};
 
 use editor::{Editor, Input};
-use flags::{Flags, Refusal, USAGE};
 use session::{Session, ShellError};
 
 /// Runs the shell. `arguments` excludes the program name.
 pub fn run(arguments: &[String]) -> ExitCode {
-    let flags = match Flags::parse(arguments) {
+    let flags = match command_line::parse(arguments) {
         Ok(flags) => flags,
-        Err(Refusal::Help) => {
-            print(USAGE);
+        Err(command_line::Error::Help) => {
+            print(&command_line::help());
             return ExitCode::SUCCESS;
         }
-        Err(Refusal::Flag(text)) => {
+        Err(command_line::Error::Flag(text)) => {
             errln!("{text}");
-            print(USAGE);
+            print(&command_line::help());
             return ExitCode::from(2);
         }
-        Err(Refusal::Arguments(text)) => {
+        Err(command_line::Error::Arguments(text)) => {
             errln!("unknown arguments: {text}");
-            print(USAGE);
+            print(&command_line::help());
             return ExitCode::FAILURE;
         }
     };
@@ -102,20 +101,20 @@ fn print(text: &str) {
 fn run_with_flags(mut flags: Flags) -> session::Result {
     let fail = |text: String| Err(ShellError::Statement(text));
     let has_terminal = io::stdin().is_terminal();
-    if flags.password_prompt && !has_terminal {
+    if flags.prompts_for_password() && !has_terminal {
         return fail("unable to prompt for a password with no TTY".to_owned());
     }
     let from_environment = |name| std::env::var(name).unwrap_or_default();
     if flags.username.is_empty() {
         flags.username = from_environment("INFLUX_USERNAME");
     }
-    if flags.password_prompt {
+    if flags.prompts_for_password() {
         match editor::read_password("password: ")? {
-            Some(password) => flags.password = password,
+            Some(password) => flags.password = Some(password),
             None => return fail("Unable to parse password".to_owned()),
         }
-    } else if flags.password.is_empty() {
-        flags.password = from_environment("INFLUX_PASSWORD");
+    } else if flags.password.is_none() {
+        flags.password = Some(from_environment("INFLUX_PASSWORD"));
     }
     let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import && !flags.export;
     let mut session = match Session::start(&flags, is_interactive) {

@@ -2,9 +2,10 @@
 
 use std::io::{self, Write};
 
+use tidemark_cli::shell::Flags;
+
 use super::catalog::Catalog;
 use super::connection::{Address, Connection, RequestError, Target};
-use super::flags::Flags;
 use super::format::Format;
 use super::interrupt::Interrupt;
 use super::output::Output;
@@ -88,7 +89,7 @@ impl Session {
             unix: (!flags.socket.is_empty()).then(|| flags.socket.clone().into()),
             unsafe_ssl: flags.unsafe_ssl,
             username: flags.username.clone(),
-            password: flags.password.clone(),
+            password: flags.password.clone().unwrap_or_default(),
         };
         let connection = Connection::new(target, WaitHooks::new(interrupt.clone()));
         let server_version =

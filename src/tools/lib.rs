@@ -1,5 +1,5 @@
 //! The `tidemarkd` tools: `import-influxdb`, `export-influxdb`, `backup`, `restore` and the read-only
-//! `inspect`.
+//! `inspect`. Their command lines are defined in `tidemark_cli::server`.
 //!
 //! The tools use blocking I/O and do not depend on the server's per-core runtime. They either connect to a
 //! running server or start a private one on a stopped server's directories.

@@ -1,4 +1,4 @@
-//! Command-line behavior: configuration values, version output, and unwritable output streams.
+//! Command-line behavior: configuration values, aliases, version output, and unwritable output streams.
 
 use std::fs::File;
 use std::io::PipeWriter;
@@ -95,6 +95,23 @@ fn every_spelling_of_version_prints_the_commit() {
     git.args(["--git-dir=.git", "rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));
     let is_checkout = git.output().is_ok_and(|output| output.status.success());
     assert_eq!(tidemark::BUILD_COMMIT != "unknown", is_checkout);
+}
+
+#[test]
+fn old_command_names_run_the_new_commands() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let run = |line: &str| {
+        let output = tidemarkd(&Vec::from_iter(line.split(' '))).current_dir(&dir).output().expect("it runs");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for (old, new) in [
+        ("move-in -plan absent", "import-influxdb -dry-run absent"),
+        ("move-out -backup absent out", "export-influxdb -backup absent out"),
+    ] {
+        let (code, error) = run(old);
+        assert!(code == Some(1) && error.contains("absent"), "{old}: {error}");
+        assert_eq!(run(new), (code, error));
+    }
 }
 
 #[test]

@@ -256,7 +256,7 @@ fn invalid_arguments_exit_with_influx_status_codes() {
         (&["stray", "words"], "unknown arguments: stray words\n", 1),
         (&["-password", ""], "unable to prompt for a password with no TTY\n", 1),
         (&["-import"], "ERROR: file argument required\n", 1),
-        (&["-type", "flux"], "invalid value \"flux\" for flag -type: Flux is not served\n", 2),
+        (&["-type", "flux"], "invalid value \"flux\" for flag -type: Flux is not supported\n", 2),
     ] {
         let run = shell(&node, arguments);
         assert_eq!((run.err.as_str(), run.status), (err, status), "{arguments:?}");

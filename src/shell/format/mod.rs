@@ -115,6 +115,12 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn help_lists_every_format() {
+        let choices = FORMATS.map(|(name, _)| name).join("|");
+        assert!(tidemark_cli::shell::help().contains(&format!("-format {choices}\n")));
+    }
+
+    #[test]
     fn every_format_has_a_name_and_renders_empty_results() {
         for (name, format) in FORMATS {
             assert_eq!(Format::from_name(name), Some(format));

@@ -22,10 +22,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use tidemark_cli::shell::Flags;
 use tidemark_influxql::{Parameters, parse_query};
 
 use super::connection::{Connection, RequestError, WriteTarget};
-use super::flags::Flags;
 use super::interrupt::Interrupt;
 use super::session::Session;
 use super::{progress, statement, text};

@@ -8,12 +8,12 @@ use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use tidemark_cli::{errln, out, outln};
+use tidemark_cli::server::BackupArgs;
+use tidemark_cli::{errln, outln};
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -26,43 +26,16 @@ use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
 use crate::common::admin_client::{RetryPolicy, ShardReplica, Target};
-use crate::common::args::{Flags, Login};
 use crate::common::backup_dir::{
     MANIFEST, MARKER, METADATA_FILE, describe_group, is_backup, is_data_directory, live_groups,
     read_metadata, shard_dir,
 };
+use crate::common::login::connect;
 use crate::common::owned_dir::{
     Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
 };
 use crate::common::units::size;
 use crate::{Result, with_path};
-
-const HELP: &str = "\
-Copies what a server has into a folder, while the server goes on. Everything acknowledged before is in it. Into a folder with an
-earlier backup only what is new is fetched; ended at any moment, the same command goes on. What no node gives is named, and the
-exit code is 1: the same command completes the backup later.
-
-Usage: tidemarkd backup [flags] FOLDER
-
-FOLDER may hold an earlier backup of the same server, and unrelated files. FOLDER/data may be a symbolic link.
-
-    -host <host:port>
-            The HTTP address of the server, or of any node of a cluster, which then comes whole; 127.0.0.1:8086.
-    -username <name>, -password <password>
-            An administrator; also from INFLUX_USERNAME and INFLUX_PASSWORD.
-    -unsafeSsl
-            Take any certificate of an https server.
-    -database <name>, -db <name>
-            One database alone.
-    -retention <name>, -rp <name>
-            One retention policy of it.
-    -start <time>, -end <time>
-            Only groups of shards with points from then on, or before then; RFC 3339.
-    -portable
-            Write what `influxd restore -portable` takes, instead: FOLDER is new, or has such backups.
-    -rate <size>
-            Bytes a second at most, such as 50m.
-";
 
 /// Bytes downloaded per request.
 const PART_BYTES: u64 = 1 << 20;
@@ -168,30 +141,12 @@ impl From<String> for ShardError {
     }
 }
 
-pub fn backup(arguments: &[String]) -> ExitCode {
-    match run(arguments) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            errln!("backup: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
 /// Runs the backup and returns whether it is complete.
-fn run(arguments: &[String]) -> Result<bool> {
-    let value_flags = ["database", "db", "retention", "rp", "start", "end", "rate"];
-    let switches = [&["portable"][..], &Login::SWITCHES].concat();
-    let Some(flags) = Flags::read(arguments, &[&value_flags[..], &Login::VALUES].concat(), &switches)? else {
-        out!("{HELP}");
-        return Ok(true);
-    };
-    let [dir] = flags.places.as_slice() else {
-        return Err("expected exactly one backup directory".to_owned());
-    };
-    let filter = BackupFilter::from_flags(&flags)?;
-    let target = Target { connection: Login::of(&flags).connection("127.0.0.1:8086")? };
+pub fn backup(args: &BackupArgs) -> Result<bool> {
+    let dir = &args.dir;
+    let filter = BackupFilter::from_args(args)?;
+    let host = if args.host.is_empty() { "127.0.0.1:8086" } else { &args.host };
+    let target = Target { connection: connect(host, &args.login)? };
     // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
     // write.
     let backup_point = target.backup_point()?;
@@ -207,11 +162,11 @@ fn run(arguments: &[String]) -> Result<bool> {
     if data.databases.is_empty() && !filter.database.is_empty() {
         return Err(format!("database not found: {}", filter.database));
     }
-    let rate = match flags.text("rate") {
-        text if text.is_empty() => 0,
-        text => parse_size(&text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
+    let rate = match args.rate.as_str() {
+        "" => 0,
+        text => parse_size(text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
     };
-    let is_portable = flags.is_on("portable");
+    let is_portable = args.portable;
     let (native_dir, layout) = match is_portable {
         true => {
             create_private_directory(dir).map_err(with_path(dir))?;
@@ -258,18 +213,21 @@ struct BackupFilter {
 }
 
 impl BackupFilter {
-    fn from_flags(flags: &Flags) -> Result<Self> {
-        let time = |name: &str, default: i64| match flags.text(name) {
-            text if text.is_empty() => Ok(default),
-            text => chrono::DateTime::parse_from_rfc3339(&text)
+    fn from_args(args: &BackupArgs) -> Result<Self> {
+        let time = |name: &str, text: &str, default: i64| match text {
+            "" => Ok(default),
+            text => chrono::DateTime::parse_from_rfc3339(text)
                 .ok()
                 .and_then(|time| time.timestamp_nanos_opt())
                 .ok_or_else(|| format!("invalid time for -{name} (expected RFC 3339): {text}")),
         };
         Ok(Self {
-            database: flags.either("database", "db"),
-            policy: flags.either("retention", "rp"),
-            time: TimeRange::new(time("start", TimeRange::ALL.start)?, time("end", TimeRange::ALL.end)?),
+            database: args.selection.database().to_owned(),
+            policy: args.selection.retention_policy().to_owned(),
+            time: TimeRange::new(
+                time("start", &args.start, TimeRange::ALL.start)?,
+                time("end", &args.end, TimeRange::ALL.end)?,
+            ),
         })
     }
 

@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_cli::{errln, out, outln};
+use tidemark_cli::outln;
+use tidemark_cli::server::{RestoreArgs, config_file};
 use tidemark_config::EffectiveConfig;
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -19,43 +19,14 @@ use tidemark_meta::{
 };
 
 use crate::common::admin_client::Target;
-use crate::common::args::{Flags, Login};
 use crate::common::backup_dir::{MANIFEST, check_complete, read_metadata, shard_dir};
+use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
 use crate::common::shard_groups::{RequiredRange as WantedSpan, ensure_shard_groups};
 use crate::common::shard_writer::ShardWriters;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::wal::select_values;
 use crate::{Result, with_path};
-
-const HELP: &str = "\
-Brings a backup into a server. What the server has stays; of equal points its own hold. What the backup lacks is named, and the exit
-code is 1.
-
-Usage: tidemarkd restore [flags] FOLDER
-
-    -config <path>
-            The configuration of a stopped server; found as by run.
-    -host <host:port>
-            The HTTP address of one that runs, instead, or of any node of a cluster.
-    -username <name>, -password <password>, -unsafeSsl
-            As for backup.
-    -database <name>, -db <name>; -newdb <name>
-            One database alone; the name it gets.
-    -retention <name>, -rp <name>; -newrp <name>
-            One retention policy of it; the name it gets.
-";
-
-pub fn restore(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
-    match run(arguments, find_config) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            errln!("restore: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
 
 /// The database and retention policy to restore (empty for all), and their new names (empty to keep them).
 struct Names {
@@ -66,12 +37,12 @@ struct Names {
 }
 
 impl Names {
-    fn from_flags(flags: &Flags) -> Result<Self> {
+    fn from_args(args: &RestoreArgs) -> Result<Self> {
         let names = Self {
-            database: flags.either("database", "db"),
-            new_database: flags.text("newdb"),
-            policy: flags.either("retention", "rp"),
-            new_policy: flags.text("newrp"),
+            database: args.selection.database().to_owned(),
+            new_database: args.newdb.clone(),
+            policy: args.selection.retention_policy().to_owned(),
+            new_policy: args.newrp.clone(),
         };
         let is_missing_source = |new: &str, old: &str| !new.is_empty() && old.is_empty();
         if is_missing_source(&names.new_database, &names.database)
@@ -97,17 +68,9 @@ impl Names {
 }
 
 /// Runs the restore and returns whether the backup was complete.
-fn run(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<bool> {
-    let value_flags = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
-    let Some(flags) = Flags::read(arguments, &[&value_flags[..], &Login::VALUES].concat(), &Login::SWITCHES)?
-    else {
-        out!("{HELP}");
-        return Ok(true);
-    };
-    let [dir] = flags.places.as_slice() else {
-        return Err("expected exactly one backup directory".to_owned());
-    };
-    let names = Names::from_flags(&flags)?;
+pub fn restore(args: &RestoreArgs) -> Result<bool> {
+    let dir = &args.dir;
+    let names = Names::from_args(args)?;
     let mut source = read_metadata(dir)?;
     source.databases.retain(|database| names.is_full_restore() || database.name == names.database);
     if source.databases.is_empty() {
@@ -120,10 +83,9 @@ fn run(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<boo
         return Err(format!("the backup has no retention policy {:?}", names.policy));
     }
     let is_complete = check_complete(dir, &source);
-    let login = Login::of(&flags);
-    let config_path = flags.path("config").or_else(find_config);
-    let (server, connection, work) = match login.host.is_empty() {
-        false => (None, login.connection("")?, WorkDir::open(Path::new("tidemark-restore"))?),
+    let config_path = config_file(args.config.as_ref());
+    let (server, connection, work) = match args.host.is_empty() {
+        false => (None, connect(&args.host, &args.login)?, WorkDir::open(Path::new("tidemark-restore"))?),
         true => {
             let config = EffectiveConfig::load(config_path.as_deref(), |name| std::env::var(name).ok());
             let config =

@@ -69,7 +69,7 @@ impl OfflineServer {
             owner.chown(&dir).and_then(|()| owner.chown(&log)).map_err(with_path(work))?;
             command.uid(owner.user).gid(owner.group);
         }
-        command.arg("run").arg("-receive").arg(socket_in(0));
+        command.arg("run").arg("-offline-socket").arg(socket_in(0));
         if let Some(path) = path {
             command.arg("-config").arg(path);
         }

@@ -3,18 +3,17 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::Path;
 
 use futures_lite::future::block_on;
-use tidemark_cli::{errln, out, outln};
+use tidemark_cli::outln;
+use tidemark_cli::server::{ExportArgs, config_file};
 use tidemark_config::EffectiveConfig;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
 
 use super::common::admin_client::{RetryPolicy, Target};
-use super::common::args::Flags;
 use super::common::backup_dir::{check_complete, read_metadata};
 use super::common::file_owner::{Owner, create_owned_dir};
 use super::common::influxdb_dir::{to_influxdb_meta, write_values};
@@ -23,47 +22,12 @@ use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::work_dir::WorkDir;
 use super::{Result, with_path};
 
-const HELP: &str = "\
-Writes the data of a stopped server as the folder of an influxd 1.x: databases, retention policies, users, continuous queries,
-subscriptions and every value. Nothing of this server changes.
-
-Usage: tidemarkd move-out [flags] FOLDER
-
-FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [data] dir = FOLDER/data, wal-dir = FOLDER/wal.
-
-    -config <path>
-            The configuration of the Tidemark server; found as by run.
-    -backup <folder>
-            Of a backup instead, which `tidemarkd backup` has written: of a cluster it has everything.
-";
-
-/// Runs `export-influxdb` and exits with 0 if nothing is missing.
-pub fn export_influxdb(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
-    let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
-        Ok(Some(flags)) => flags,
-        Ok(None) => {
-            out!("{HELP}");
-            return ExitCode::SUCCESS;
-        }
-        Err(error) => return failed(&error),
-    };
-    let [dir] = flags.places.as_slice() else {
-        return failed("expected exactly one output directory, which must be new or empty");
-    };
-    let result = match flags.path("backup") {
-        Some(backup) => export_backup(&backup, dir),
-        None => export_server(dir, flags.path("config").or_else(find_config).as_deref()),
-    };
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => failed(&error),
+/// Runs the export and returns whether it is complete.
+pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
+    match &args.backup {
+        Some(backup) => export_backup(backup, &args.dir),
+        None => export_server(&args.dir, config_file(args.config.as_ref()).as_deref()),
     }
-}
-
-fn failed(error: &str) -> ExitCode {
-    errln!("export-influxdb: {error}");
-    ExitCode::FAILURE
 }
 
 /// Exports a stopped single-node server. Returns whether the export is complete.

@@ -29,162 +29,68 @@ pub mod skipped;
 pub mod source;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidemark_cli::{errln, out, outln};
+use tidemark_cli::outln;
+use tidemark_cli::server::{ImportArgs, config_file};
 use tidemark_config::EffectiveConfig;
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::Result;
 use super::common::admin_client::Target;
-use super::common::args::{Flags, Login};
+use super::common::login::connect;
 use super::common::offline_server::OfflineServer;
 use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use super::common::work_dir::{TaskRecord, WorkDir};
 use convert::{ImportTask, convert, uncovered_time};
 use source::{Source, SourceGroup};
 
-const HELP: &str = "\
-Takes over the data of an InfluxDB 1.x: databases, retention policies, users, continuous queries, subscriptions and every value.
-The source is only read. Ended at any moment, the same command goes on where it was.
-
-Usage: tidemarkd move-in [flags] SOURCE
-
-SOURCE is the folder of a stopped influxd (with meta, data and wal), its configuration file, or a folder with backups.
-
-    -config <path>
-            The configuration of the Tidemark server that takes the data over. It must be stopped; found as by run.
-    -host <host:port>
-            A Tidemark server that runs, instead: the data goes beneath what it has.
-    -catalogue
-            Databases, retention policies and users alone: the values come later.
-    -finish
-            With -host: continuous queries, subscriptions and retention begin, which rested until now.
-            Use the same work directory as before: it records which retention policies may be changed.
-    -username <name>, -password <password>
-            An administrator of that server; also from INFLUX_USERNAME and INFLUX_PASSWORD.
-    -unsafeSsl
-            Take any certificate of an https server.
-    -work <path>
-            Where files are made: by default beside the data, or with -host in ./tidemark-move-in.
-            It must be new, empty, or the work directory of an earlier run.
-    -plan
-            Tell what there is, and do nothing.
-
-The exit code is 0 when nothing is missing.
-";
-
-/// Command-line options.
-#[derive(Debug, Default)]
-struct Options {
-    source: PathBuf,
-    /// Configuration file of a stopped target server.
-    config: Option<PathBuf>,
-    /// Address and credentials of a running target server, if `-host` is set.
-    login: Login,
-    /// The work directory.
-    work: Option<PathBuf>,
-    /// Print the summary and exit.
-    is_dry_run: bool,
-    /// Import only databases, retention policies and users.
-    is_meta_only: bool,
-    /// Start continuous queries, subscriptions and retention after an online import.
-    is_finish: bool,
-}
-
-impl Options {
-    /// Parses the arguments. Returns `None` if they request help.
-    fn read(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
-        let with_value = [&["config", "work"][..], &Login::VALUES].concat();
-        let switches = [&["catalogue", "finish", "plan"][..], &Login::SWITCHES].concat();
-        let Some(flags) = Flags::read(arguments, &with_value, &switches)? else {
-            return Ok(None);
-        };
-        let [source] = flags.places.as_slice() else {
-            return Err(
-                "expected exactly one SOURCE: an InfluxDB directory, configuration file or backup".to_owned()
-            );
-        };
-        let options = Self {
-            source: source.clone(),
-            config: flags.path("config").or_else(find_config),
-            login: Login::of(&flags),
-            work: flags.path("work"),
-            is_dry_run: flags.is_on("plan"),
-            is_meta_only: flags.is_on("catalogue"),
-            is_finish: flags.is_on("finish"),
-        };
-        match options.is_finish && options.login.host.is_empty() {
-            true => {
-                Err("-finish requires -host; an import into a stopped server finishes automatically"
-                    .to_owned())
-            }
-            false => Ok(Some(options)),
-        }
-    }
-}
-
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
 const SKIPPED_FILE: &str = "left-out.txt";
 
-/// Runs `import-influxdb` and exits with 0 if nothing is missing. `find_config` locates the default
-/// configuration file.
-pub fn import_influxdb(arguments: &[String], find_config: fn() -> Option<PathBuf>) -> ExitCode {
-    let result = Options::read(arguments, find_config).and_then(|options| match options {
-        Some(options) => run(&options),
-        None => {
-            out!("{HELP}");
-            Ok(true)
-        }
-    });
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            errln!("import-influxdb: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
 /// Runs the import and returns whether it is complete.
-fn run(options: &Options) -> Result<bool> {
-    let source = Source::open(&options.source)?;
+pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
+    if args.finish && args.host.is_empty() {
+        return Err(
+            "-finish requires -host; an import into a stopped server finishes automatically".to_owned()
+        );
+    }
+    let source = Source::open(&args.source)?;
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
-    if options.is_dry_run {
+    if args.dry_run {
         progress::plan(&source, None, workers);
         return Ok(true);
     }
-    let config = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let config_path = config_file(args.config.as_ref());
+    let config = EffectiveConfig::load(config_path.as_deref(), |name| std::env::var(name).ok());
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-    let dir = match (&options.work, options.login.host.as_str()) {
+    let dir = match (&args.work, args.host.as_str()) {
         (Some(dir), _) => dir.clone(),
         (None, "") => config.data.dir.join("move-in"),
         (None, _) => PathBuf::from("tidemark-move-in"),
     };
     let work = WorkDir::open(&dir)?;
-    let (server, connection) = match options.login.host.is_empty() {
+    let (server, connection) = match args.host.is_empty() {
         true => {
-            let (server, connection) = OfflineServer::start(options.config.as_deref(), &config, &dir)?;
+            let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, &dir)?;
             (Some(server), connection)
         }
-        false => (None, options.login.connection("")?),
+        false => (None, connect(&args.host, &args.login)?),
     };
     let target = Target { connection };
     let is_online = server.is_none();
     metadata::adopt_legacy_policies(&source, &target, &work, now_ns())?;
     let mut is_complete = true;
-    if options.is_meta_only {
+    if args.meta_only {
         is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
-    } else if !options.is_finish {
+    } else if !args.finish {
         progress::plan(&source, Some(target.free_space()?), workers);
         let importer = Importer { source: &source, target: &target, work: &work, workers };
         is_complete = importer.import_data(is_online, &dir)?;
     }
-    if !is_online && !options.is_meta_only || options.is_finish {
+    if !is_online && !args.meta_only || args.finish {
         let computed_until = if is_online { now_ns() } else { source.written_at };
         is_complete &= print_outcome(metadata::finish(&source.metadata, &target, &work, computed_until)?);
     } else if is_online {
@@ -199,7 +105,7 @@ fn run(options: &Options) -> Result<bool> {
     }
     if is_complete {
         work.remove()?;
-        if !options.is_meta_only && !options.is_finish {
+        if !args.meta_only && !args.finish {
             outln!("import complete: everything was imported");
         }
     }

@@ -1,0 +1,114 @@
+//! The input of the generators: each program's clap definition, and the facts that clap has no place for.
+
+use clap::{Command, CommandFactory};
+
+use crate::help::{Entry, Page};
+
+pub const REGENERATE: &str = "TIDEMARK_REGENERATE=1 cargo test -p tidemark-cli";
+
+pub const FLAG_SYNTAX: &str = "\
+    Flags work as in InfluxDB. Write `-name value` or `-name=value`, with one dash or two. A switch takes \
+    no value, or `=true` or `=false`. If a flag is repeated, the last value wins. `-h` and `-help` print \
+    help.";
+
+type Table = &'static [(&'static str, &'static str)];
+
+pub struct Program {
+    pub definition: Command,
+    /// The one-line description that `apropos` shows.
+    pub summary: &'static str,
+    environment: Table,
+    exit_codes: Table,
+    files: Table,
+}
+
+impl Program {
+    pub fn name(&self) -> &str {
+        self.definition.get_name()
+    }
+
+    /// Returns the program's page, followed by one for each command.
+    pub fn pages(&self) -> Vec<Page> {
+        let commands = self.definition.get_subcommands();
+        let commands =
+            commands.map(|command| Page::new(&format!("{} {}", self.name(), command.get_name()), command));
+        [Page::new(self.name(), &self.definition)].into_iter().chain(commands).collect()
+    }
+
+    /// Returns the lists that follow the pages, with their headings.
+    pub fn appendices(&self) -> [(&'static str, Vec<Entry>); 3] {
+        let entries = |table: Table| table.iter().map(|&(term, text)| (term.into(), text.into())).collect();
+        [
+            ("Environment", entries(self.environment)),
+            ("Exit status", entries(self.exit_codes)),
+            ("Files", entries(self.files)),
+        ]
+    }
+}
+
+const CERTIFICATES: (&str, &str) = (
+    "SSL_CERT_FILE",
+    "PEM file of CA certificates for verifying an HTTPS server. Default: the system's bundle.",
+);
+
+pub fn server() -> Program {
+    Program {
+        definition: crate::server::definition(),
+        summary: "server of the Tidemark time-series database",
+        environment: &[
+            ("TIDEMARK_CONFIG_PATH", "Configuration file to load if `-config` is not given."),
+            ("INFLUXDB_CONFIG_PATH", "The same, used if `TIDEMARK_CONFIG_PATH` is not set."),
+            (
+                "TIDEMARK_SECTION_KEY",
+                "Overrides a configuration key. For example, `TIDEMARK_HTTP_BIND_ADDRESS` sets `[http] \
+                 bind-address`.",
+            ),
+            ("INFLUXDB_SECTION_KEY", "The same, used if the `TIDEMARK_` variable is not set."),
+            ("INFLUX_USERNAME", "Default of `-username`."),
+            (
+                "INFLUX_PASSWORD",
+                "Default of `-password`. Unlike the flag, it does not appear in process lists.",
+            ),
+            CERTIFICATES,
+            ("TMPDIR", "Directory for the temporary files of `inspect export`."),
+            ("ZONEINFO", "Directory of time zone files for `tz()`."),
+            ("NOTIFY_SOCKET", "Set by systemd. The server reports its state to this socket."),
+        ],
+        exit_codes: &[
+            ("0", "The command succeeded."),
+            ("1", "The command line is invalid, the command failed, or data is missing or corrupt."),
+        ],
+        files: &[
+            ("/etc/tidemark/tidemark.conf", "Configuration of the packaged service."),
+            ("/var/lib/tidemark", "Data directory of the packaged service."),
+        ],
+    }
+}
+
+pub fn shell() -> Program {
+    Program {
+        definition: crate::shell::Flags::command(),
+        summary: "shell of the Tidemark time-series database",
+        environment: &[
+            ("INFLUX_USERNAME", "Default of `-username`."),
+            (
+                "INFLUX_PASSWORD",
+                "Default of `-password`. Unlike the flag, it does not appear in process lists.",
+            ),
+            CERTIFICATES,
+            ("TIDEMARK_HISTORY", "History file. If empty, history is not saved."),
+            ("PAGER", "Program that shows long results in an interactive session."),
+            ("LESS", "Options for `less`. Default: `-RS`."),
+            ("NO_COLOR", "If set, the prompt and charts use no colors."),
+        ],
+        exit_codes: &[
+            ("0", "The shell finished without errors."),
+            (
+                "1",
+                "The connection, a statement, an import or an export failed, or an argument is unexpected.",
+            ),
+            ("2", "A flag is unknown, or its value is missing or cannot be parsed."),
+        ],
+        files: &[("~/.tidemark_history", "Default history file.")],
+    }
+}

@@ -1,0 +1,194 @@
+//! Translates a command line in the style of Go's `flag` package, which InfluxDB uses, into one for clap.
+//!
+//! ```text
+//! -db x DIR --rate=5m -portable=true -unsafeSsl=false   →   --db=x --rate=5m --portable -- DIR
+//! ```
+//! A flag has one dash or two. Its value may begin with a dash, a switch takes a value only after `=`, and
+//! the last occurrence of a flag wins. Error messages are Go's, because scripts match on them, but they never
+//! quote an argument that may be a password.
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgMatches, Command};
+
+/// Replaces text that may contain a password.
+const REDACTED: &str = "[REDACTED]";
+
+/// The reason that a command line does not run a command.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Stop {
+    /// `-h` or `-help` was given.
+    Help,
+    /// A flag or its value is invalid, or an argument is missing. Holds the message.
+    Invalid(String),
+    /// The command does not take these arguments. The text is safe to print.
+    Unexpected(String),
+}
+
+/// A command line, sorted into flags in clap's syntax and positional arguments.
+#[derive(Default)]
+struct Translation {
+    flags: Vec<String>,
+    positionals: Vec<String>,
+}
+
+/// Parses the arguments that follow the name of `program` and of its `command`, if it has commands.
+///
+/// If the command has subcommands, the first positional argument may name one; the default is the first that
+/// is defined. `also_false` lists values that turn a switch off, in addition to Go's.
+pub(crate) fn parse(
+    program: &Command,
+    command: Option<&Command>,
+    arguments: &[String],
+    also_false: &[&str],
+) -> Result<ArgMatches, Stop> {
+    let mut words = Vec::from_iter(command.map(|command| command.get_name().to_owned()));
+    let command = command.unwrap_or(program);
+    let mut translation = Translation::default();
+    let scanned = translation.scan(command, arguments, also_false);
+    let Translation { flags, mut positionals } = translation;
+    words.extend(flags);
+    let named = positionals.first().and_then(|name| command.find_subcommand(name));
+    if named.is_some() {
+        positionals.remove(0);
+    }
+    let subcommand = named.or_else(|| command.get_subcommands().next());
+    words.extend(subcommand.map(|subcommand| subcommand.get_name().to_owned()));
+    let expected = subcommand.unwrap_or(command).get_positionals().count();
+    let surplus = positionals.split_off(expected.min(positionals.len()));
+    words.push("--".to_owned());
+    words.extend(positionals);
+
+    let parser = program.clone().no_binary_name(true).args_override_self(true);
+    match parser.disable_help_flag(true).disable_help_subcommand(true).try_get_matches_from(words) {
+        // Go reports the first error, and clap saw only the flags that precede the end of the scan.
+        Err(error) if error.kind() == ErrorKind::ValueValidation => Err(describe(&error)),
+        matches => {
+            scanned?;
+            if !surplus.is_empty() {
+                return Err(unexpected(&surplus, arguments));
+            }
+            matches.map_err(|error| describe(&error))
+        }
+    }
+}
+
+impl Translation {
+    /// Translates arguments until one is invalid or requests help.
+    fn scan(&mut self, command: &Command, arguments: &[String], also_false: &[&str]) -> Result<(), Stop> {
+        let takes_positionals = command.has_subcommands() || command.get_positionals().next().is_some();
+        let mut rest = arguments.iter().enumerate();
+        while let Some((index, argument)) = rest.next() {
+            if argument == "--" {
+                self.positionals.extend_from_slice(&arguments[index + 1..]);
+                break;
+            }
+            let Some(flag) = strip_dashes(argument) else {
+                if !takes_positionals || argument == "-" {
+                    return Err(unexpected(&arguments[index..], arguments));
+                }
+                self.positionals.push(argument.clone());
+                continue;
+            };
+            // This happens if the preceding flag lacks its value, as in `-username -password -secret`.
+            let follows_password =
+                arguments[..index].last().and_then(|last| after_password_flag(last)).is_some_and(is_bare);
+            let quote = |text| if follows_password { REDACTED } else { redact(text) };
+            if flag.starts_with(['-', '=']) {
+                return Err(Stop::Invalid(format!("bad flag syntax: {}", quote(argument))));
+            }
+            let (name, value) =
+                flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
+            let Some(definition) = find_flag(command, name) else {
+                let flag = format!("-{name}");
+                let flag = if follows_password { REDACTED } else { redact(&flag) };
+                return Err(match name {
+                    "h" | "help" => Stop::Help,
+                    _ => Stop::Invalid(format!("flag provided but not defined: {flag}")),
+                });
+            };
+            let long = format!("--{}", definition.get_long().unwrap_or(name));
+            if definition.get_action().takes_values() {
+                let value = value.or_else(|| rest.next().map(|(_, next)| next.as_str()));
+                let value = value.ok_or_else(|| Stop::Invalid(format!("flag needs an argument: -{name}")))?;
+                self.flags.push(format!("{long}={value}"));
+                continue;
+            }
+            match value.unwrap_or("true") {
+                "1" | "t" | "T" | "true" | "TRUE" | "True" => self.flags.push(long),
+                off if ["0", "f", "F", "false", "FALSE", "False"].contains(&off)
+                    || also_false.contains(&off) =>
+                {
+                    self.flags.retain(|earlier| *earlier != long);
+                }
+                other => {
+                    let message =
+                        format!("invalid boolean value \"{}\" for -{name}: parse error", quote(other));
+                    return Err(Stop::Invalid(message));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a flag without its dashes, or `None` if the argument is not a flag.
+fn strip_dashes(argument: &str) -> Option<&str> {
+    argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')).filter(|flag| !flag.is_empty())
+}
+
+fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| {
+        flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+    })
+}
+
+/// Rewords an error from clap, whose own message would show two dashes and quote any value.
+fn describe(error: &clap::Error) -> Stop {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let argument = context(ContextKind::InvalidArg);
+    Stop::Invalid(match error.kind() {
+        ErrorKind::ValueValidation => {
+            let name = argument.trim_start_matches('-').split(' ').next().unwrap_or_default();
+            let value = context(ContextKind::InvalidValue);
+            format!("invalid value \"{}\" for flag -{name}: parse error", redact(&value))
+        }
+        ErrorKind::MissingRequiredArgument => {
+            format!("missing argument {}", argument.replace(['<', '>'], ""))
+        }
+        other => other.to_string(),
+    })
+}
+
+/// Reports surplus arguments. If the command line has a password flag, any of them may be a part of its
+/// value, as in `-password two words`.
+fn unexpected(surplus: &[String], arguments: &[String]) -> Stop {
+    if arguments.iter().any(|argument| after_password_flag(argument).is_some()) {
+        return Stop::Unexpected(REDACTED.to_owned());
+    }
+    Stop::Unexpected(surplus.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
+}
+
+/// Returns the text after `-password`, if the argument begins with that in any case and with any dashes.
+fn after_password_flag(argument: &str) -> Option<&str> {
+    let (name, rest) =
+        argument.strip_prefix('-')?.trim_start_matches('-').split_at_checked("password".len())?;
+    name.eq_ignore_ascii_case("password").then_some(rest)
+}
+
+/// Returns whether the text after a flag's name contains no value.
+fn is_bare(rest: &str) -> bool {
+    matches!(rest, "" | "=")
+}
+
+/// Returns `text`, or a placeholder if it looks like `-password=secret` or `user:secret@host`.
+pub(crate) fn redact(text: &str) -> &str {
+    let has_credentials = text.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
+    let has_password = after_password_flag(text).is_some_and(|rest| !is_bare(rest));
+    if has_credentials || has_password { REDACTED } else { text }
+}
+
+/// Splits a test's command line at spaces.
+#[cfg(test)]
+pub(crate) fn split(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}

@@ -1,0 +1,449 @@
+//! The command line of `tidemarkd`. Names from earlier releases are aliases, which the help does not show.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
+
+use crate::go_flags::{self, Stop, redact};
+use crate::help::Page;
+
+const ABOUT: &str = "Runs and manages a server of the Tidemark time-series database.
+
+The default command is `run`. Use `tidemarkd help COMMAND` or `tidemarkd COMMAND -help` to see the flags of \
+a command.";
+
+/// Earlier releases accepted these values to turn a switch off.
+const ALSO_FALSE: [&str; 4] = ["", "n", "no", "off"];
+
+/// Returns the definition of the whole command line.
+pub(crate) fn definition() -> clap::Command {
+    let topic =
+        Arg::new("command").value_name("COMMAND").action(ArgAction::Set).help("The command to describe");
+    let help = clap::Command::new("help").about("Print the list of commands, or the help of one").arg(topic);
+    Command::augment_subcommands(clap::Command::new("tidemarkd")).subcommand(help).long_about(ABOUT)
+}
+
+#[derive(Debug, PartialEq, Subcommand)]
+pub enum Command {
+    /// Run the server.
+    Run(RunArgs),
+    /// Print the effective configuration.
+    Config(ConfigArgs),
+    /// Back up a running server or cluster to a directory.
+    ///
+    /// The backup contains every write that was acknowledged before it started. If the directory holds an
+    /// earlier backup, only new files are downloaded. Run the same command again to resume an interrupted
+    /// backup.
+    ///
+    /// Shards that no node can provide are listed, and the exit code is 1. Run the same command later to
+    /// complete the backup.
+    Backup(BackupArgs),
+    /// Restore a backup into a stopped or running server.
+    ///
+    /// Existing data is kept. If a point exists in both places, the server's value wins. Shards that are
+    /// missing from the backup are listed, and the exit code is 1.
+    Restore(RestoreArgs),
+    /// Examine a backup, or the data directory of a stopped server.
+    ///
+    /// Nothing in the directory is modified. Without `DIRECTORY`, the data directory is taken from the
+    /// configuration. The exit code is 1 if corruption is found.
+    Inspect(InspectArgs),
+    /// Import the data of an InfluxDB 1.x server.
+    ///
+    /// Imports databases, retention policies, users, continuous queries, subscriptions and all points. The
+    /// source is not modified. Run the same command again to resume an interrupted import. The exit code is 0
+    /// only if nothing is missing.
+    #[command(alias = "move-in")]
+    ImportInfluxdb(ImportArgs),
+    /// Convert a stopped server or a backup to an InfluxDB 1.x directory.
+    ///
+    /// Exports databases, retention policies, users, continuous queries, subscriptions and all points. The
+    /// server's data is not changed.
+    #[command(alias = "move-out")]
+    ExportInfluxdb(ExportArgs),
+    /// Print the version. `tidemarkd -version` does the same.
+    Version,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct RunArgs {
+    /// Configuration file. Default: the file named by `TIDEMARK_CONFIG_PATH` or `INFLUXDB_CONFIG_PATH`, or
+    /// else the first of `~/.tidemark/tidemark.conf` and `/etc/tidemark/tidemark.conf` that exists. Use
+    /// `/dev/null` to load no file.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    /// Write the process ID to this file.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub pidfile: Option<PathBuf>,
+    /// Join the cluster that these nodes belong to. Only one of them has to be reachable.
+    #[arg(long, value_name = "HOST:PORT,...")]
+    pub join: Option<String>,
+    /// Host name that other nodes use to reach this node.
+    #[arg(long, value_name = "NAME")]
+    pub hostname: Option<String>,
+    /// Serve a single client, on this Unix socket only. Commands such as `import-influxdb` use this to open
+    /// the directories of a stopped server.
+    #[arg(long, alias = "receive", value_name = "PATH", value_parser = path)]
+    pub offline_socket: Option<PathBuf>,
+    /// Ignored. Accepted for compatibility with InfluxDB.
+    #[arg(long, value_name = "FILE")]
+    cpuprofile: Option<String>,
+    /// Ignored. Accepted for compatibility with InfluxDB.
+    #[arg(long, value_name = "FILE")]
+    memprofile: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct ConfigArgs {
+    /// Configuration file. The default is the same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    /// Print secrets instead of `[REDACTED]`.
+    #[arg(long)]
+    pub show_secrets: bool,
+    /// The flags of `run` are ignored, so that a script can pass the same flags to both commands.
+    #[arg(long = "pidfile", hide = true)]
+    #[arg(aliases = ["join", "hostname", "offline-socket", "receive", "cpuprofile", "memprofile"])]
+    ignored: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct BackupArgs {
+    /// Where to write the backup. It may hold an earlier backup of the same server, and unrelated files.
+    /// `DIRECTORY/data` may be a symbolic link.
+    #[arg(value_name = "DIRECTORY", value_parser = path)]
+    pub dir: PathBuf,
+    /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. Default:
+    /// `127.0.0.1:8086`.
+    #[arg(long, value_name = "HOST:PORT", default_value = "")]
+    pub host: String,
+    #[command(flatten)]
+    pub login: Login,
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Include only shard groups that cover this RFC 3339 time or a later one.
+    #[arg(long, value_name = "TIME", default_value = "")]
+    pub start: String,
+    /// Include only shard groups that begin before this RFC 3339 time.
+    #[arg(long, value_name = "TIME", default_value = "")]
+    pub end: String,
+    /// Write the format that `influxd restore -portable` reads. The directory must be new, or hold backups in
+    /// that format.
+    #[arg(long)]
+    pub portable: bool,
+    /// Limit the download to this many bytes per second, for example `50m`.
+    #[arg(long, value_name = "SIZE", default_value = "")]
+    pub rate: String,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct RestoreArgs {
+    /// The backup to restore.
+    #[arg(value_name = "DIRECTORY", value_parser = path)]
+    pub dir: PathBuf,
+    /// Configuration file of the stopped server to restore into. The default is the same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    /// Restore into the running server, or any node of a cluster, at this HTTP address instead.
+    #[arg(long, value_name = "HOST:PORT", default_value = "")]
+    pub host: String,
+    #[command(flatten)]
+    pub login: Login,
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Restore the database under this name. Requires `-database`.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub newdb: String,
+    /// Restore the retention policy under this name. Requires `-retention`.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub newrp: String,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct InspectArgs {
+    #[command(subcommand)]
+    pub command: InspectCommand,
+    /// Configuration file of the server. The default is the same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    #[command(flatten)]
+    pub selection: Selection,
+    /// With `report`: summarize by measurement.
+    #[arg(long)]
+    pub measurements: bool,
+    /// With `dump`: also print the values, as line protocol.
+    #[arg(long)]
+    pub values: bool,
+    /// With `export`: write to this file instead of standard output.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub path: Option<PathBuf>,
+    /// With `export`: compress the output with gzip.
+    #[arg(long)]
+    pub compressed: bool,
+}
+
+#[derive(Debug, PartialEq, Subcommand)]
+pub enum InspectCommand {
+    /// Summarize the data by retention policy and shard group. This is the default.
+    Report(InspectedDirectory),
+    /// Read all data, verify its checksums, and list any corruption.
+    Verify(InspectedDirectory),
+    /// List the series and blocks of one TSM file.
+    Dump {
+        #[arg(value_parser = path)]
+        file: PathBuf,
+    },
+    /// Write line protocol in the format of `tidemark -export`, including the readable parts of corrupt
+    /// files. `TMPDIR` needs space for the files of one shard at a time, and for the contents of the WALs if
+    /// the server was killed.
+    Export(InspectedDirectory),
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct InspectedDirectory {
+    #[arg(value_name = "DIRECTORY", value_parser = path)]
+    pub dir: Option<PathBuf>,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct ImportArgs {
+    /// The directory of a stopped InfluxDB server (with `meta`, `data` and `wal`), its configuration file, or
+    /// a directory of InfluxDB backups.
+    #[arg(value_parser = path)]
+    pub source: PathBuf,
+    /// Configuration file of the Tidemark server to import into, which must be stopped. The default is the
+    /// same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    /// Import into the running Tidemark server at this HTTP address instead. Imported points never overwrite
+    /// existing ones.
+    #[arg(long, value_name = "HOST:PORT", default_value = "")]
+    pub host: String,
+    #[command(flatten)]
+    pub login: Login,
+    /// Import only databases, retention policies and users. The points can be imported later.
+    #[arg(long, alias = "catalogue")]
+    pub meta_only: bool,
+    /// With `-host`: start continuous queries, subscriptions and retention enforcement, which are paused
+    /// until then. Use the same work directory as before, because it records which retention policies may be
+    /// changed.
+    #[arg(long)]
+    pub finish: bool,
+    /// Work directory for temporary files and progress. It must be new, empty, or the work directory of an
+    /// earlier run. Default: `move-in` in the data directory, or `./tidemark-move-in` with `-host`.
+    #[arg(long, value_name = "DIRECTORY", value_parser = path)]
+    pub work: Option<PathBuf>,
+    /// Print a summary of the source, and import nothing.
+    #[arg(long, alias = "plan")]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct ExportArgs {
+    /// Where to write the data. It must be new or empty. To start influxd on it, set `[meta] dir` to
+    /// `DIRECTORY/meta`, `[data] dir` to `DIRECTORY/data`, and `[data] wal-dir` to `DIRECTORY/wal`.
+    #[arg(value_name = "DIRECTORY", value_parser = path)]
+    pub dir: PathBuf,
+    /// Configuration file of the stopped Tidemark server. The default is the same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = path)]
+    pub config: Option<PathBuf>,
+    /// Export this backup from `tidemarkd backup` instead. Use this for a cluster, because a backup has the
+    /// data of all nodes.
+    #[arg(long, value_name = "DIRECTORY", value_parser = path)]
+    pub backup: Option<PathBuf>,
+}
+
+/// How to authenticate with a running server. An empty value is the same as an absent flag.
+#[derive(Debug, PartialEq, Args)]
+pub struct Login {
+    /// Name of an admin user on the running server. Default: `INFLUX_USERNAME`.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub username: String,
+    /// Password of that user. Default: `INFLUX_PASSWORD`.
+    #[arg(long, default_value = "")]
+    pub password: String,
+    /// Do not verify the server's HTTPS certificate.
+    #[arg(long = "unsafeSsl")]
+    pub unsafe_ssl: bool,
+}
+
+/// The database and retention policy that a command is limited to. The short names are separate flags because
+/// the long names take precedence, in any order.
+#[derive(Debug, PartialEq, Args)]
+pub struct Selection {
+    /// Include only this database.
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+    /// Short for `-database`.
+    #[arg(long, value_name = "NAME")]
+    db: Option<String>,
+    /// Include only this retention policy of the database.
+    #[arg(long, value_name = "NAME")]
+    retention: Option<String>,
+    /// Short for `-retention`.
+    #[arg(long, value_name = "NAME")]
+    rp: Option<String>,
+}
+
+impl Selection {
+    /// Returns the selected database, or an empty name for all.
+    pub fn database(&self) -> &str {
+        self.database.as_deref().or(self.db.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns the selected retention policy, or an empty name for all.
+    pub fn retention_policy(&self) -> &str {
+        self.retention.as_deref().or(self.rp.as_deref()).unwrap_or_default()
+    }
+}
+
+/// Parses a path. Unlike clap's default parser, it accepts an empty one, as in `-pidfile ""`.
+fn path(text: &str) -> Result<PathBuf, Infallible> {
+    Ok(text.into())
+}
+
+/// Returns the configuration file to load, given the value of `-config`.
+pub fn config_file(flag: Option<&PathBuf>) -> Option<PathBuf> {
+    let named = ["TIDEMARK_CONFIG_PATH", "INFLUXDB_CONFIG_PATH"].into_iter().find_map(std::env::var_os);
+    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".tidemark/tidemark.conf"));
+    let mut defaults = home.into_iter().chain([PathBuf::from("/etc/tidemark/tidemark.conf")]);
+    flag.cloned().or(named.map(PathBuf::from)).or_else(|| defaults.find(|path| path.exists()))
+}
+
+/// A valid command line.
+#[derive(Debug, PartialEq)]
+pub enum Request {
+    /// Run a command. Its `name` is the prefix of error messages.
+    Command { name: String, command: Command },
+    /// Print this help text.
+    Help(String),
+}
+
+/// Parses the arguments that follow the program name. An error is a message for standard error.
+pub fn parse(arguments: &[String]) -> Result<Request, String> {
+    let program = definition();
+    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let help_flag = ["-help".to_owned()];
+    let (name, arguments) = match words[..] {
+        ["help", topic, ..] if !topic.starts_with('-') => (topic, &help_flag[..]),
+        ["help" | "-h" | "-help" | "--help", ..] => {
+            return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));
+        }
+        ["version" | "-version" | "--version", ..] => ("version", &[][..]),
+        [name, ..] if !name.starts_with('-') => (name, &arguments[1..]),
+        _ => ("run", arguments),
+    };
+    let Some(subcommand) = program.find_subcommand(name) else {
+        return Err(format!("unknown command \"{}\"\nRun 'tidemarkd help' for usage", redact(name)));
+    };
+    let name = subcommand.get_name().to_owned();
+    let message = match go_flags::parse(&program, Some(subcommand), arguments, &ALSO_FALSE) {
+        Ok(matches) => match Command::from_arg_matches(&matches) {
+            Ok(command) => return Ok(Request::Command { name, command }),
+            Err(error) => error.kind().to_string(),
+        },
+        Err(Stop::Help) => {
+            return Ok(Request::Help(Page::new(&format!("tidemarkd {name}"), subcommand).to_text()));
+        }
+        Err(Stop::Invalid(message)) => message,
+        Err(Stop::Unexpected(arguments)) => format!("unexpected argument: {arguments}"),
+    };
+    Err(format!("{name}: {message}\nRun 'tidemarkd help {name}' for usage"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Request, String> {
+        super::parse(&go_flags::split(line))
+    }
+
+    fn command(line: &str) -> Command {
+        match parse(line) {
+            Ok(Request::Command { command, .. }) => command,
+            other => panic!("{line}: {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn check_same(line: &str, expected: &str) {
+        assert_eq!(parse(line).unwrap(), parse(expected).unwrap());
+    }
+
+    #[test]
+    fn flags_and_arguments_may_come_in_any_order() {
+        let Command::ImportInfluxdb(args) = command("import-influxdb -host a:1 /source --config=x -finish")
+        else {
+            panic!("wrong command");
+        };
+        assert_eq!((args.host.as_str(), args.config), ("a:1", Some("x".into())));
+        assert_eq!((args.finish, args.source), (true, "/source".into()));
+        check_same("inspect -db d verify dir -rp r", "inspect verify -db d -rp r dir");
+        check_same("backup -portable dir -portable=no", "backup -- dir");
+    }
+
+    #[test]
+    fn default_commands_are_run_and_report() {
+        check_same("", "run");
+        check_same("-config x -pidfile=", "run --pidfile= --config x");
+        check_same("inspect", "inspect report");
+        check_same("inspect -measurements dir", "inspect report dir -measurements");
+    }
+
+    #[test]
+    fn old_names_are_hidden_aliases() {
+        check_same("move-in -catalogue -plan dir", "import-influxdb -meta-only -dry-run dir");
+        check_same("move-in -plan -dry-run=false dir", "import-influxdb dir");
+        check_same("move-out dir", "export-influxdb dir");
+        check_same("help move-in", "help import-influxdb");
+        check_same("-receive socket", "-offline-socket socket");
+        let help = format!("{:?}", ["help", "help run", "help import-influxdb"].map(parse));
+        for old in [" move-in", "move-out", "-catalogue", "-plan", "-receive"] {
+            assert!(!help.contains(old), "{old}");
+        }
+    }
+
+    #[test]
+    fn help_and_version_have_several_spellings() {
+        for line in ["-h", "-help", "--help", "help -x"] {
+            check_same(line, "help");
+        }
+        check_same("backup -h", "help backup");
+        check_same("backup a b --help", "help backup more");
+        check_same("inspect dump -h", "help inspect");
+        check_same("-config x -h", "help run");
+        assert!(matches!(parse("help help"), Ok(Request::Help(_))));
+        assert_eq!(command("--version more"), Command::Version);
+    }
+
+    #[test]
+    fn config_ignores_the_flags_of_run() {
+        assert!(matches!(command("config -join a -pidfile b -hostname c -cpuprofile d"), Command::Config(_)));
+    }
+
+    #[test]
+    fn long_names_of_a_selection_take_precedence() {
+        let Command::Backup(args) = command("backup -database a -db b -rp c dir") else {
+            panic!("wrong command")
+        };
+        assert_eq!((args.selection.database(), args.selection.retention_policy()), ("a", "c"));
+    }
+
+    #[test]
+    fn errors_name_the_command_and_quote_no_password() {
+        let check = |line, expected| assert_eq!(parse(line).unwrap_err().lines().next(), Some(expected));
+        check("nope", "unknown command \"nope\"");
+        check("help nope", "unknown command \"nope\"");
+        check("-x", "run: flag provided but not defined: -x");
+        check("run stray", "run: unexpected argument: stray");
+        check("move-in -host", "import-influxdb: flag needs an argument: -host");
+        check("backup", "backup: missing argument DIRECTORY");
+        check("backup a b", "backup: unexpected argument: b");
+        check("inspect dump", "inspect: missing argument FILE");
+        check("inspect a verify", "inspect: unexpected argument: verify");
+        check("backup dir -password two words", "backup: unexpected argument: [REDACTED]");
+        check("-password=secret", "run: flag provided but not defined: -password");
+    }
+}

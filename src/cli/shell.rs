@@ -1,0 +1,218 @@
+//! The command line of `tidemark`: the flags of InfluxDB's `influx`, and a few more.
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+
+use crate::go_flags::{self, Stop, redact};
+use crate::help::Page;
+
+const EXAMPLES: &str = "\
+# Run a query on the database \"metrics\" and print indented JSON.
+tidemark -database metrics -execute 'SELECT * FROM cpu' -format json -pretty
+# Start an interactive session that uses this database.
+tidemark -database metrics -host localhost -port 8086";
+
+// For text flags, an empty value is the same as an absent flag. The shell validates `-format`, `-precision`
+// and `-consistency` itself, as `influx` does.
+
+/// The shell of the Tidemark time-series database.
+///
+/// On a terminal it starts an interactive session. Otherwise it runs the statements on standard input. It
+/// accepts the flags of InfluxDB's `influx`.
+#[derive(Debug, Clone, PartialEq, Parser)]
+#[command(name = "tidemark", after_help = EXAMPLES)]
+pub struct Flags {
+    /// Host name of the server.
+    #[arg(long, default_value = "localhost")]
+    pub host: String,
+    /// HTTP port of the server.
+    #[arg(long, default_value = "8086")]
+    pub port: u32,
+    /// Connect through this Unix socket.
+    #[arg(long, value_name = "PATH", default_value = "")]
+    pub socket: String,
+    /// URL path that follows the host and port, for a server behind a reverse proxy.
+    #[arg(long, value_name = "PREFIX", default_value = "")]
+    pub path_prefix: String,
+    /// Connect with HTTPS.
+    #[arg(long)]
+    pub ssl: bool,
+    /// Do not verify the server's HTTPS certificate.
+    #[arg(long = "unsafeSsl")]
+    pub unsafe_ssl: bool,
+    /// User to authenticate as. Default: `INFLUX_USERNAME`.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub username: String,
+    /// Password of the user. Use `-password ''` to be prompted for it. Default: `INFLUX_PASSWORD`.
+    #[arg(long)]
+    pub password: Option<String>,
+    /// Database to use.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub database: String,
+    /// Run this statement or shell command, then exit.
+    #[arg(long, value_name = "COMMAND", default_value = "")]
+    pub execute: String,
+    /// Query language. Only InfluxQL is supported.
+    #[arg(long = "type", value_name = "LANGUAGE", default_value = "influxql")]
+    query_type: String,
+    /// Output format. Default: `table` on a terminal, otherwise `column`.
+    #[arg(long, value_name = "column|csv|json|ndjson|line|table|vertical|markdown", default_value = "")]
+    pub format: String,
+    /// Timestamp format. Default: `rfc3339` on a terminal, otherwise `ns`.
+    #[arg(long, value_name = "rfc3339|h|m|s|ms|u|ns", default_value = "")]
+    pub precision: String,
+    /// Indent the output of the `json` format.
+    #[arg(long)]
+    pub pretty: bool,
+    /// Consistency level of writes.
+    #[arg(long, value_name = "any|one|quorum|all", default_value = "all")]
+    pub consistency: String,
+    /// Read data from this node only. 0 selects no particular node.
+    #[arg(long, value_name = "ID", default_value = "0")]
+    pub node: i64,
+    /// Import the export file at `-path`.
+    #[arg(long)]
+    pub import: bool,
+    /// Export all databases, or only `-database`, in the format that `-import` reads. Writes to `-path`, or
+    /// to standard output.
+    #[arg(long)]
+    pub export: bool,
+    /// File to import or to export to. With `-import`, `-` means standard input.
+    #[arg(long, value_name = "FILE", default_value = "")]
+    pub path: String,
+    /// The file to import or export is compressed with gzip.
+    #[arg(long)]
+    pub compressed: bool,
+    /// Limit the import to this many points per second. 0 means no limit.
+    #[arg(long, value_name = "POINTS", default_value = "0")]
+    pub pps: i64,
+    /// Continue an interrupted import of the same file. That import must also have used `-resume`.
+    #[arg(long)]
+    pub resume: bool,
+    /// Write lines that the server rejects to this file, with the reasons. The file can be imported again.
+    #[arg(long, value_name = "FILE", default_value = "")]
+    pub rejects: String,
+    /// Import lines that are not valid UTF-8 unchanged.
+    #[arg(long)]
+    pub raw: bool,
+    /// Print the version and exit.
+    #[arg(long)]
+    pub version: bool,
+}
+
+/// The reason that the shell does not start.
+#[derive(Debug, PartialEq)]
+pub enum Error {
+    /// Help was requested. Exit code 0.
+    Help,
+    /// The message for an invalid flag or value. Exit code 2.
+    Flag(String),
+    /// The arguments that do not belong to a flag. Exit code 1.
+    Arguments(String),
+}
+
+/// Parses the arguments that follow the program name.
+pub fn parse(arguments: &[String]) -> Result<Flags, Error> {
+    let matches = go_flags::parse(&Flags::command(), None, arguments, &[]).map_err(|stop| match stop {
+        Stop::Help => Error::Help,
+        Stop::Invalid(message) => Error::Flag(message),
+        Stop::Unexpected(arguments) => Error::Arguments(arguments),
+    })?;
+    let flags = Flags::from_arg_matches(&matches).map_err(|error| Error::Flag(error.kind().to_string()))?;
+    let language = redact(&flags.query_type);
+    let reason = match language {
+        "influxql" => return Ok(flags),
+        "flux" => "Flux is not supported".to_owned(),
+        _ => format!("unknown query language \"{language}\""),
+    };
+    Err(Error::Flag(format!("invalid value \"{language}\" for flag -type: {reason}")))
+}
+
+/// Returns the output of `-help`.
+pub fn help() -> String {
+    Page::new("tidemark", &Flags::command()).to_text()
+}
+
+impl Flags {
+    /// Returns whether `-password` was given with an empty value.
+    pub fn prompts_for_password(&self) -> bool {
+        self.password.as_deref() == Some("")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Flags, Error> {
+        super::parse(&go_flags::split(line))
+    }
+
+    #[test]
+    fn flags_take_one_or_two_dashes_and_an_optional_equals_sign() {
+        let flags = parse("-host h --port=99 -ssl --pretty=false -execute=a=b -unsafeSsl").unwrap();
+        assert_eq!((flags.host.as_str(), flags.port, flags.execute.as_str()), ("h", 99, "a=b"));
+        assert!(flags.ssl && flags.unsafe_ssl && !flags.pretty);
+        let flags = parse("--").unwrap();
+        assert_eq!((flags.host.as_str(), flags.port, flags.consistency.as_str()), ("localhost", 8086, "all"));
+    }
+
+    #[test]
+    fn values_may_begin_with_a_dash() {
+        let flags = parse("-path - -pps -5 -password -h -execute -- -database==x").unwrap();
+        assert_eq!((flags.path.as_str(), flags.pps, flags.execute.as_str()), ("-", -5, "--"));
+        assert_eq!((flags.password.as_deref(), flags.database.as_str()), (Some("-h"), "=x"));
+    }
+
+    #[test]
+    fn the_last_occurrence_of_a_flag_wins() {
+        assert_eq!(parse("-host a -ssl -raw=0 -host b -ssl=F -raw -raw=1"), parse("-host b -raw"));
+        assert_eq!(parse("-type flux -type influxql"), parse(""));
+    }
+
+    #[test]
+    fn an_empty_password_prompts() {
+        assert!(super::parse(&["-password".into(), String::new()]).unwrap().prompts_for_password());
+        assert!(parse("--password=").unwrap().prompts_for_password());
+        assert!(!parse("-password x").unwrap().prompts_for_password());
+        assert!(!parse("").unwrap().prompts_for_password());
+    }
+
+    #[test]
+    fn errors_match_those_of_go() {
+        let flag = |text: &str| Err(Error::Flag(text.to_owned()));
+        assert_eq!(parse("-nope"), flag("flag provided but not defined: -nope"));
+        assert_eq!(parse("-password x --nope=1"), flag("flag provided but not defined: -nope"));
+        assert_eq!(parse("-host"), flag("flag needs an argument: -host"));
+        assert_eq!(parse("-port x"), flag("invalid value \"x\" for flag -port: parse error"));
+        assert_eq!(parse("-port x -h"), parse("-port x"));
+        assert_eq!(parse("-port x -port 1"), parse("-port x"));
+        assert_eq!(parse("-ssl=x"), flag("invalid boolean value \"x\" for -ssl: parse error"));
+        assert_eq!(parse("---x"), flag("bad flag syntax: ---x"));
+        assert_eq!(parse("-type flux"), flag("invalid value \"flux\" for flag -type: Flux is not supported"));
+        assert_eq!(parse("-ssl stray words"), Err(Error::Arguments("stray words".to_owned())));
+        assert_eq!(parse("stray -h"), Err(Error::Arguments("stray -h".to_owned())));
+        assert_eq!(parse("-- -ssl"), Err(Error::Arguments("-ssl".to_owned())));
+        assert_eq!(parse("-help"), Err(Error::Help));
+    }
+
+    #[test]
+    fn errors_do_not_quote_passwords() {
+        for line in [
+            "stray -password hunter2",
+            "-password two hunter2",
+            "-password= hunter2",
+            "-password= -hunter2",
+            "-username -password hunter2",
+            "-username -password -hunter2",
+            "-port -password=hunter2",
+            "-type -password=hunter2",
+            "---password=hunter2",
+            "-passwordhunter2",
+            "-pasword=hunter2",
+            "http://me:hunter2@localhost",
+        ] {
+            let error = format!("{:?}", parse(line).unwrap_err());
+            assert!(!error.contains("hunter2"), "{line}: {error}");
+        }
+    }
+}
