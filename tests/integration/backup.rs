@@ -80,7 +80,7 @@ fn backup_restores_under_a_new_name_and_shard_count() {
     printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, portable_path]));
     let mut third = Node::start("");
     third.stop();
-    printed(&tidemarkd(&third, &["move-in", portable_path]));
+    printed(&tidemarkd(&third, &["import-influxdb", portable_path]));
     third.restart();
     assert_eq!(count(&third, "d"), want);
 
@@ -211,9 +211,9 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
     node.stop();
     let out = other.path().join("out");
     let out = out.to_str().expect("valid UTF-8");
-    let rejected = tidemarkd(&node, &["move-out", out]);
+    let rejected = tidemarkd(&node, &["export-influxdb", out]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("-backup COPY"));
-    let exported = printed(&tidemarkd(&node, &["move-out", "-backup", backup_path, out]));
+    let exported = printed(&tidemarkd(&node, &["export-influxdb", "-backup", backup_path, out]));
     assert!(exported.contains("two.autogen: 784 values"), "{exported}");
 }
 

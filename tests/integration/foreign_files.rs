@@ -62,7 +62,7 @@ pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 fn run_import(node: &Node, work: &Path, source: &Path) -> Output {
-    tidemarkd(node, &["move-in", "-host", &node.client().address, "-work", text(work), text(source)])
+    tidemarkd(node, &["import-influxdb", "-host", &node.client().address, "-work", text(work), text(source)])
 }
 
 #[test]
@@ -237,7 +237,9 @@ fn export_influxdb_does_not_write_outside_its_directory() {
         .expect("failed to decode the metadata");
     Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
     fs::write(&path, encode_data(&metadata)).expect("written");
-    assert!(failure(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"])).contains("invalid name"));
+    assert!(
+        failure(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"])).contains("invalid name")
+    );
     assert!(!node.data().join("escaped").exists());
 }
 

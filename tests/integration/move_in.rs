@@ -140,9 +140,10 @@ fn influxdb_data_survives_import_and_export() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
     source(&from);
-    let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("valid UTF-8")]));
+    let plan =
+        printed(&tidemarkd(&node, &["import-influxdb", "-dry-run", from.to_str().expect("valid UTF-8")]));
     assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
-    let output = tidemarkd(&node, &["move-in", from.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // Two boolean values conflict with the integer field.
     assert_eq!(output.status.code(), Some(1), "{out}{err}");
@@ -170,11 +171,11 @@ fn influxdb_data_survives_import_and_export() {
     assert_eq!(status("root", "secret", "SHOW USERS"), 200);
     node.stop();
 
-    let output = tidemarkd(&node, &["move-out", to.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&node, &["export-influxdb", to.to_str().expect("valid UTF-8")]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut again = Node::start("");
     again.stop();
-    let output = tidemarkd(&again, &["move-in", to.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&again, &["import-influxdb", to.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
     again.restart();
@@ -188,10 +189,10 @@ fn online_import_keeps_live_writes_and_pauses_until_finish() {
     source(dir.path());
     let (from, client) = (dir.path().to_str().expect("invalid UTF-8"), node.client());
     let import = |flags: &[&str]| {
-        let arguments = [&["move-in", "-host", client.address.as_str()], flags, &[from]].concat();
+        let arguments = [&["import-influxdb", "-host", client.address.as_str()], flags, &[from]].concat();
         tidemarkd(&node, &arguments)
     };
-    printed(&import(&["-catalogue"]));
+    printed(&import(&["-meta-only"]));
     // Write a newer value for one point, and fix the type of a field.
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
     let output = import(&[]);
@@ -225,7 +226,7 @@ fn import_reports_corruption_with_file_and_offset() {
     let mut bytes = fs::read(&path).expect("failed to read the file");
     bytes[12] ^= 1;
     fs::write(&path, &bytes).expect("written");
-    let output = tidemarkd(&node, &["move-in", dir.path().to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&node, &["import-influxdb", dir.path().to_str().expect("valid UTF-8")]);
     let out = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{out}");
     assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block checksum mismatch"), "{out}");
@@ -264,8 +265,10 @@ fn killed_import_resumes_without_loss() {
         node.stop();
         // The random delay spans both server startup and the import, so kills hit every phase.
         for _ in 0..4 {
-            let mut child =
-                command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("spawn the child");
+            let mut child = command(&node, &["import-influxdb", from])
+                .stdout(Stdio::null())
+                .spawn()
+                .expect("spawn the child");
             std::thread::sleep(Duration::from_millis(random.below(2_000)));
             if child.try_wait().expect("failed to poll the process").is_some() {
                 break;
@@ -274,7 +277,7 @@ fn killed_import_resumes_without_loss() {
             child.wait().expect("failed to wait for the process");
             killed += 1;
         }
-        printed(&tidemarkd(&node, &["move-in", from]));
+        printed(&tidemarkd(&node, &["import-influxdb", from]));
         node.restart();
         let response = node.client().query("d", "SELECT count(v), sum(v) FROM m");
         let want = format!("[0,{},{}]", 2 * WEEKS, WEEKS * (WEEKS - 1));
@@ -298,7 +301,7 @@ fn files_imported_as_root_belong_to_the_directory_owner() {
         chown(path, Some(NOBODY), Some(NOBODY)).expect("failed to change the owner");
     }
     let output = Command::new(root.join("tidemarkd"))
-        .args(["move-in", "-config", "/dev/null", "from"])
+        .args(["import-influxdb", "-config", "/dev/null", "from"])
         .current_dir(root)
         .output()
         .expect("failed to run the command");
@@ -327,12 +330,13 @@ fn an_existing_infinite_policy_is_not_shortened() {
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
         assert!(policies.contains(r#"["year long","0s","168h0m0s",1,true]"#), "{policies}");
     };
-    printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-catalogue", from]));
-    let finished = printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-finish", from]));
+    printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-meta-only", from]));
+    let finished =
+        printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
     check();
     assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
     node.stop();
-    let output = tidemarkd(&node, &["move-in", from]);
+    let output = tidemarkd(&node, &["import-influxdb", from]);
     assert!(String::from_utf8_lossy(&output.stdout).contains("stays infinite"), "{output:?}");
     node.restart();
     check();
@@ -349,7 +353,10 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
             client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
         }
         // Some values have the wrong type, so the work directory is not removed.
-        assert_eq!(tidemarkd(&node, &["move-in", "-host", &client.address, from]).status.code(), Some(1));
+        assert_eq!(
+            tidemarkd(&node, &["import-influxdb", "-host", &client.address, from]).status.code(),
+            Some(1)
+        );
         if is_legacy {
             for name in [".tidemark-work", "paused"] {
                 fs::remove_file(work.join(name)).expect("failed to remove the file");
@@ -357,7 +364,7 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
         }
         let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };
         assert_eq!(client.write("db=plant&rp=year%20long", line).status, 204);
-        printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-finish", from]));
+        printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
         assert!(policies.contains(&format!(r#"["year long","{duration}","#)), "{policies}");
     };

@@ -38,7 +38,7 @@ fn backups_and_exports_are_private() {
     let (path, host) = (|name: &str| node.data().join(name), node.client().address);
     printed(&tidemarkd(&node, &["backup", "-host", &host, "backup"]));
     printed(&tidemarkd(&node, &["backup", "-host", &host, "-portable", "portable"]));
-    printed(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"]));
+    printed(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]));
     printed(&tidemarkd(&node, &["inspect", "export", "-path", "inspected", "backup"]));
     assert_eq!(shell(&node, &["-export", "-path", text(&path("exported"))]).status, 0);
     for directory in ["backup", "backup/data", "portable", "out", "out/meta", "out/data"] {
