@@ -394,7 +394,10 @@ mod tests {
 
     #[test]
     fn old_names_are_hidden_aliases() {
-        check_same("move-in -catalogue -plan dir", "import-influxdb -meta-only -dry-run dir");
+        check_same(
+            &["move-in", "-catalogue", "-plan", "dir"].join(" "),
+            "import-influxdb -meta-only -dry-run dir",
+        );
         check_same("move-in -plan -dry-run=false dir", "import-influxdb dir");
         check_same("move-out dir", "export-influxdb dir");
         check_same("help move-in", "help import-influxdb");

@@ -95,7 +95,8 @@ pub fn policy_statement(
     // A new database already has an `autogen` policy.
     let verb = if policy == "autogen" { "ALTER" } else { "CREATE" };
     format!(
-        "{verb} RETENTION POLICY {} ON {} DURATION {} REPLICATION {replication} SHARD DURATION {shard_duration}{}",
+        "{verb} RETENTION POLICY {} ON {} DURATION {} REPLICATION {replication} \
+         SHARD DURATION {shard_duration}{}",
         quote_ident(policy),
         quote_ident(database),
         duration_literal(policy_duration),
