@@ -111,8 +111,8 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
-        core_mib = resources.core_bytes >> 20,
-        files = host.files,
+        memory_per_core_mib = resources.core_bytes >> 20,
+        open_files_max = host.files,
         data = %dirs.data.display(),
         "starting"
     );

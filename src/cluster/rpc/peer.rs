@@ -306,7 +306,7 @@ impl Link {
 
     fn log_failure(&self, reason: &str) {
         if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
-            tracing::info!(node = self.node.0, reason = reason, "connection to a peer node failed");
+            tracing::info!(node = self.node.0, reason, "connection to a peer node failed");
         }
     }
 
