@@ -60,7 +60,8 @@ pub(crate) fn parse(
 
     let parser = program.clone().no_binary_name(true).args_override_self(true);
     match parser.disable_help_flag(true).disable_help_subcommand(true).try_get_matches_from(words) {
-        // Go reports the first error, and clap saw only the flags that precede the end of the scan.
+        // Go reports the first error. clap receives only the flags before a scan error, so its error is the
+        // earlier one.
         Err(error) if error.kind() == ErrorKind::ValueValidation => Err(describe(&error)),
         matches => {
             scanned?;

@@ -1,6 +1,6 @@
-//! Replacements for `print!` and its relatives, which panic when the reader of a pipe has gone.
+//! Replacements for `print!` and related macros, which panic on a closed pipe.
 //!
-//! A command keeps running after its reader has gone, so `tidemarkd backup DIR | head` still completes the
+//! A command keeps running after the pipe is closed, so `tidemarkd backup DIR | head` still completes the
 //! backup, and the exit status still describes the result.
 
 use std::fmt::Arguments;

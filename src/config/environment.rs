@@ -10,7 +10,7 @@ use super::value::parse_size;
 /// Environment variable prefixes, lowest precedence first.
 const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 
-/// Applies environment overrides to `onto`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
+/// Applies environment overrides to `target`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
 /// `INFLUXDB_UDP_ENABLED` to all UDP listeners.
 pub fn apply_overrides(
     onto: &mut Table,

@@ -23,13 +23,13 @@ pub fn legacy_defaults() -> Table {
     IGNORED.parse().expect("ignored.toml is valid TOML")
 }
 
-/// Returns the template element if `known` is an array of listeners.
+/// Returns the template element if the value is an array of listeners.
 pub fn listener_template(known: &Value) -> Option<&Table> {
     known.as_array()?.first()?.as_table()
 }
 
-/// Merges `given` into `onto` and returns the keys that are not in `known`. Keys are case-insensitive, as in
-/// InfluxDB.
+/// Merges `overrides` into `target` and returns the keys that are not in `defaults`. Keys are
+/// case-insensitive, as in InfluxDB.
 pub fn merge(onto: &mut Table, given: Table, known: &Table, path: &str, problems: &mut Vec<String>) -> Table {
     let mut unknown = Table::new();
     let mut seen: Vec<&str> = Vec::new();
@@ -120,7 +120,7 @@ fn is_zero_value(value: &Value, known: Option<&Value>) -> bool {
     }
 }
 
-/// Returns the keys in `set` whose values are neither zero nor the default from `known`.
+/// Returns the keys in `values` that are neither zero nor equal to their entry in `defaults`.
 pub fn non_default_keys(set: &Table, known: &Table, path: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in set {

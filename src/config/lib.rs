@@ -1,13 +1,13 @@
 //! Server configuration: InfluxDB's sections, keys and defaults, plus Tidemark's own.
 //!
-//! 1. `config/defaults.toml` lists every key with its default.
+//! 1. `defaults.toml` lists every key with its default.
 //! 2. The configuration file overrides the defaults. Keys are case-insensitive. Legacy InfluxDB keys, listed
-//!    in `config/ignored.toml`, are accepted and ignored. Any other key is an error.
+//!    in `ignored.toml`, are accepted and ignored. Any other key is an error.
 //! 3. Environment variables override the file (`TIDEMARK_HTTP_BIND_ADDRESS`, or `INFLUXDB_…`).
 //! 4. The result is deserialized into [`Config`] and validated.
 //!
-//! To add a key, add it with a comment to `defaults.toml`, add a field to `config/sections.rs` and any
-//! validation to `config/check.rs`. When a legacy key is implemented, remove it from `ignored.toml`. Then
+//! To add a key, add it with a comment to `defaults.toml`, add a field to `sections.rs` and any
+//! validation to `check.rs`. When a legacy key is implemented, remove it from `ignored.toml`. Then
 //! run this crate's tests with `TIDEMARK_REGENERATE=1` to update `docs/reference/configuration.md`.
 
 mod aliases;

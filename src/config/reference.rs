@@ -149,7 +149,7 @@ fn reference_page_is_current() {
     page.extend(outline::parse(IGNORED).into_iter().map(ignored_rows));
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     if std::env::var_os("TIDEMARK_REGENERATE").is_some_and(|value| value == "1") {
-        std::fs::write(&path, &page).expect("the page is writable");
+        std::fs::write(&path, &page).expect("failed to write the configuration reference");
     }
     assert!(
         std::fs::read_to_string(&path).is_ok_and(|text| text == page),

@@ -18,7 +18,7 @@ pub fn is_secret(key: &str) -> bool {
     end_of_secret_word(key).is_some()
 }
 
-/// Returns a line of a configuration file, which may be malformed, without anything after a secret's name.
+/// Redacts everything after a secret key's name in a configuration line, which may be malformed.
 pub fn redact_line(line: &str) -> String {
     match end_of_secret_word(line) {
         Some(end) => format!("{} = {REDACTED}", &line[..end]),

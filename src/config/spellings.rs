@@ -1,4 +1,4 @@
-//! Converts values that InfluxDB accepts to the one form that the rest of the server reads.
+//! Normalizes the alternative forms of values that InfluxDB accepts.
 
 use toml::Value;
 
@@ -24,7 +24,7 @@ pub fn normalize(value: Value, key: &str) -> Value {
             let number = value.as_integer().or_else(|| value.as_str()?.parse().ok());
             number.map_or(value, |ns| format!("{}ns", ns.max(0)).into())
         }
-        // TOML's 0o660 arrives as 432, so a smaller number may not be the digits that were written.
+        // TOML parses 0o660 as 432, so only numbers of 600 or more are treated as octal digits.
         ("http.unix-socket-permissions", Value::Integer(number @ 600..))
         | ("http.unix-socket-group", Value::Integer(number)) => number.to_string().into(),
         ("http.access-log-status-filters", Value::Array(filters)) => {
@@ -46,7 +46,7 @@ fn synonym(key: &str, lowercase: &str) -> Option<&'static str> {
         ("logging.format", "") => "auto",
         ("logging.level", "") => "info",
         ("logging.level", "dpanic" | "panic" | "fatal") => "error",
-        // TLS 1.2 is the oldest version that the server speaks, so it satisfies any lower minimum.
+        // TLS 1.2 is the oldest supported version, so it satisfies any lower minimum.
         ("tls.min-version", "ssl3.0" | "tls1.0" | "1.0" | "tls1.1" | "1.1") => "tls1.2",
         ("tls.min-version" | "tls.max-version", "1.2") => "tls1.2",
         ("tls.min-version" | "tls.max-version", "1.3") => "tls1.3",

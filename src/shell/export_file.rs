@@ -147,7 +147,8 @@ fn regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(path)),
             Err(error) => return Err(error),
             Ok(metadata) if !metadata.is_symlink() => return Ok(metadata.is_file().then_some(path)),
-            // The link refers to an open descriptor, and its holder would not see a new file.
+            // The link refers to an open file descriptor, which would still point to the old file after a
+            // rename.
             Ok(_) if fs::canonicalize(directory)?.starts_with("/proc") => break,
             Ok(_) => path = directory.join(fs::read_link(&path)?),
         }

@@ -1,5 +1,5 @@
-//! Output files that the user names. An existing file is replaced only if it is empty or looks like earlier
-//! output of the same kind, which guards against a mistyped path while a repeated command still works.
+//! User-specified output files. An existing file is replaced only if it is empty or looks like earlier output
+//! of the same kind. This guards against a mistyped path, but still allows a command to be repeated.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -8,7 +8,8 @@ use std::path::Path;
 
 use flate2::read::GzDecoder;
 
-/// Enough for the first lines of an export or a rejects file with names of the maximum length.
+/// Number of bytes to inspect. This covers the first lines of an export or a rejects file, even with names of
+/// the maximum length.
 const HEAD_BYTES: u64 = 4096;
 
 /// The purpose of an output file.
@@ -86,7 +87,7 @@ fn may_be_results(head: &[u8]) -> bool {
 }
 
 /// Returns whether a file that begins with `head` is an export. A hand-written import file has the same
-/// headings, but an export lists every retention policy in full before any point.
+/// headings, but only an export is sure to define its retention policies, with all options, before any point.
 fn is_export(head: &str) -> bool {
     let Some(statements) = head.strip_prefix("# DDL\n") else { return head.is_empty() };
     let mut lines = statements.lines().skip_while(|line| line.starts_with("CREATE DATABASE "));
@@ -101,7 +102,8 @@ fn is_export(head: &str) -> bool {
 /// Returns the beginning of a file's text, decompressed if the file is gzip.
 fn head(mut file: File) -> io::Result<String> {
     let mut head = Vec::new();
-    // An interrupted export ends in an error, after some text.
+    // A truncated gzip file yields some text before the error. Read the file as plain text only if nothing
+    // was decompressed.
     if GzDecoder::new(&file).take(HEAD_BYTES).read_to_end(&mut head).is_err() && head.is_empty() {
         file.rewind()?;
         file.take(HEAD_BYTES).read_to_end(&mut head)?;

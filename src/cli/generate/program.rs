@@ -1,4 +1,4 @@
-//! The input of the generators: each program's clap definition, and the facts that clap has no place for.
+//! The input of the generators: each program's clap definition, environment variables, exit codes and files.
 
 use clap::{Command, CommandFactory};
 

@@ -61,7 +61,8 @@ pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
         .map_err(|error| format!("resume file {} is corrupt: {error}", path.display()))?;
     if position.identity != *identity {
         return Err(format!(
-            "the file has changed since {} was written; delete the resume file to start over",
+            "the import file has changed since resume file {} was written; delete the resume file to start \
+             over",
             path.display()
         ));
     }
@@ -106,7 +107,7 @@ mod tests {
         save(&path, &position).unwrap();
         assert_eq!(load(&path, &original), Ok(position));
         fs::write(&file, "xy").unwrap();
-        assert!(load(&path, &identity(&file).unwrap()).unwrap_err().starts_with("the file has changed"));
+        assert!(load(&path, &identity(&file).unwrap()).unwrap_err().contains("import file has changed"));
         fs::write(&path, "{").unwrap();
         assert!(load(&path, &original).unwrap_err().contains("is corrupt"));
     }
