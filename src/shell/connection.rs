@@ -333,6 +333,7 @@ impl Connection {
 pub struct ResponseStream {
     status: u16,
     documents: Documents,
+    is_json: bool,
     is_chunked: bool,
     is_finished: bool,
     has_error: bool,
@@ -364,11 +365,18 @@ impl ResponseStream {
         Self {
             status,
             documents: documents.into_iter(),
+            is_json,
             is_chunked,
             is_finished: false,
             has_error: false,
             interrupt,
         }
+    }
+
+    /// Returns whether the body is JSON. Any other body, such as a proxy's error page, is yielded as an error
+    /// document.
+    pub fn is_json(&self) -> bool {
+        self.is_json
     }
 }
 

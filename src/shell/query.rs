@@ -87,8 +87,10 @@ fn start_progress(session: &Session) -> Option<QueryProgress> {
 /// The outcome of a query.
 enum Outcome {
     Success,
-    /// The request failed, or the response contained an error.
-    Error(String),
+    /// The request failed or was interrupted, or the response was not a query result.
+    RequestFailed(String),
+    /// The server's JSON response contained an error.
+    QueryFailed(String),
 }
 
 fn execute_and_print(
@@ -99,7 +101,7 @@ fn execute_and_print(
 ) -> Result<Outcome> {
     let chunks = match session.connection.query(request) {
         Ok(chunks) => chunks,
-        Err(failure) => return Ok(Outcome::Error(failure.to_string())),
+        Err(failure) => return Ok(Outcome::RequestFailed(failure.to_string())),
     };
     let size = session.output.size();
     let mut formatter: Box<dyn Formatter> = match view {
@@ -131,6 +133,7 @@ fn write_response(
     out: &mut dyn Write,
     progress: Option<&QueryProgress>,
 ) -> std::io::Result<Outcome> {
+    let is_json = chunks.is_json();
     let mut error = None;
     for chunk in chunks {
         let chunk = match chunk {
@@ -143,7 +146,7 @@ fn write_response(
                 if matches!(failure, RequestError::Interrupted) {
                     formatter.finish(out)?;
                 }
-                return Ok(Outcome::Error(failure.to_string()));
+                return Ok(Outcome::RequestFailed(failure.to_string()));
             }
         };
         error = error.or_else(|| chunk.first_error().map(str::to_owned));
@@ -155,7 +158,11 @@ fn write_response(
         formatter.write_chunk(chunk, out)?;
     }
     formatter.finish(out)?;
-    Ok(error.map_or(Outcome::Success, Outcome::Error))
+    Ok(match error {
+        None => Outcome::Success,
+        Some(error) if is_json => Outcome::QueryFailed(error),
+        Some(error) => Outcome::RequestFailed(error),
+    })
 }
 
 fn format_context(session: &Session, format: Format, request: &QueryRequest) -> FormatContext {
@@ -215,7 +222,11 @@ fn explicit_database(text: &str) -> Option<String> {
 }
 
 fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {
-    let Outcome::Error(error) = outcome else { return Ok(()) };
+    let (error, is_query_error) = match outcome {
+        Outcome::Success => return Ok(()),
+        Outcome::RequestFailed(error) => (error, false),
+        Outcome::QueryFailed(error) => (error, true),
+    };
     match session.output.is_terminal {
         true => session.print_line(&format!(
             "ERR: {}",
@@ -229,7 +240,9 @@ fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {
     {
         session.print_line(&caret)?;
     }
-    if session.settings.database.is_empty() {
+    // Like `influx`, print the hint for every error in a query result, even if the statement needs no
+    // database, but not for a failed request.
+    if is_query_error && session.settings.database.is_empty() {
         session.print_line("Warning: It is possible this error is due to not setting a database.")?;
         session.print_line("Please set a database with the command \"use <database>\".")?;
     }
