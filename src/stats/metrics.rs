@@ -17,7 +17,6 @@ pub struct Metric {
     pub(super) is_gauge: bool,
     /// Whether `values` has an element for each core, as opposed to one for the process.
     pub(super) is_per_core: bool,
-    pub(super) is_deprecated: bool,
     /// Integers, in nanoseconds if the metric is exported in seconds.
     pub(super) values: Vec<u64>,
 }
@@ -25,7 +24,7 @@ pub struct Metric {
 impl Metric {
     fn new(name: String, help: &str, values: Vec<u64>) -> Self {
         let is_gauge = !name.ends_with("_total");
-        Self { name, help: help.to_owned(), is_gauge, is_per_core: true, is_deprecated: false, values }
+        Self { name, help: help.to_owned(), is_gauge, is_per_core: true, values }
     }
 
     /// Returns the Prometheus metric type.
@@ -50,12 +49,12 @@ impl Metric {
         let (old, _) = OLD_NAMES.iter().find(|(_, new)| *new == self.name)?;
         let help = format!("deprecated: use {}", self.name);
         let alias = Self::new((*old).to_owned(), &help, self.values.clone());
-        Some(Self { is_per_core: self.is_per_core, is_deprecated: true, ..alias })
+        Some(Self { is_per_core: self.is_per_core, ..alias })
     }
 }
 
 /// Renamed metrics, as (old name, current name).
-const OLD_NAMES: [(&str, &str); 12] = [
+pub(super) const OLD_NAMES: [(&str, &str); 12] = [
     ("process_cpu_seconds", "process_cpu_seconds_total"),
     ("tidemark_compactions_narrowed_total", "tidemark_compactions_restarted_total"),
     ("tidemark_hints_kept_total", "tidemark_hints_queued_total"),

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use tidemark_engine::model::ShardId;
 use tidemark_engine::stats::{ShardStats, ShardWrites};
 
+use super::metrics::OLD_NAMES;
 use super::{Metric, metrics, process_metrics, shards, statistics};
 use crate::cores::CoreStats;
 
@@ -52,7 +53,8 @@ fn read(file: &str) -> String {
 
 fn current_metrics() -> Vec<Metric> {
     let all = metrics(&[CoreStats::default()]).into_iter().chain(process_metrics());
-    let mut current: Vec<_> = all.filter(|metric| !metric.is_deprecated).collect();
+    let mut current: Vec<_> =
+        all.filter(|metric| OLD_NAMES.iter().all(|(old, _)| *old != metric.name)).collect();
     current.sort_by(|one, other| one.name.cmp(&other.name));
     current
 }
