@@ -22,7 +22,7 @@ use crate::common::admin_client::Target;
 use crate::common::backup_dir::{MANIFEST, check_complete, read_metadata, shard_dir};
 use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
-use crate::common::shard_groups::{RequiredRange as WantedSpan, ensure_shard_groups};
+use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::shard_writer::ShardWriters;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::wal::select_values;
@@ -133,7 +133,7 @@ impl Restore<'_> {
         for (database, policy) in self.policies() {
             let (in_database, name) = (self.names.database(database), self.names.policy(policy));
             let existing = known.database(in_database);
-            if existing.is_some_and(|known| known.retention_policy(name).is_some()) {
+            if existing.is_some_and(|info| info.retention_policy(name).is_some()) {
                 continue;
             }
             let spec = RetentionPolicySpec {
@@ -165,14 +165,14 @@ impl Restore<'_> {
             let (database, policy_name) = (self.names.database(database), self.names.policy(policy));
             policy
                 .live_groups()
-                .map(|group| WantedSpan {
+                .map(|group| RequiredRange {
                     database: database.to_owned(),
                     policy: policy_name.to_owned(),
                     time: group.range(),
                 })
                 .collect::<Vec<_>>()
         };
-        let spans: Vec<WantedSpan> = self.policies().flat_map(wanted).collect();
+        let spans: Vec<RequiredRange> = self.policies().flat_map(wanted).collect();
         let data = ensure_shard_groups(&self.target, &spans)?;
         for (database, policy) in self.policies() {
             let (in_database, in_policy) = (self.names.database(database), self.names.policy(policy));
@@ -243,7 +243,7 @@ impl Restore<'_> {
         for database in &self.source.databases {
             let Some(target_database) = known.database(&database.name) else { continue };
             let is_new =
-                |name: &str| !target_database.continuous_queries.iter().any(|known| known.name == name);
+                |name: &str| !target_database.continuous_queries.iter().any(|query| query.name == name);
             for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
                 self.target.execute(&query.query)?;
             }
@@ -261,8 +261,8 @@ impl Restore<'_> {
             for policy in &database.retention_policies {
                 let target_policy = target_database.retention_policy(&policy.name);
                 for subscription in &policy.subscriptions {
-                    let exists = target_policy.is_some_and(|known| {
-                        known.subscriptions.iter().any(|known| known.name == subscription.name)
+                    let exists = target_policy.is_some_and(|info| {
+                        info.subscriptions.iter().any(|existing| existing.name == subscription.name)
                     });
                     if !exists {
                         self.target.propose(&Command::CreateSubscription {

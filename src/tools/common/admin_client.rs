@@ -106,8 +106,8 @@ impl Target {
         Ok(())
     }
 
-    /// Snapshots a shard on a replica that has all writes before `clock`. Returns that replica and its
-    /// manifest.
+    /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`. Returns that replica and
+    /// its manifest.
     pub fn snapshot_shard(
         &self,
         group: &ShardGroupInfo,

@@ -78,7 +78,8 @@ impl OfflineServer {
         let dir_handle = open.try_clone().map_err(with_path(&dir))?;
         command.stdin(dir_handle).stdout(file).stderr(stderr_file);
         kill_on_parent_exit(&mut command);
-        let child = command.spawn().map_err(|error| format!("cannot start a server: {error}"))?;
+        let child =
+            command.spawn().map_err(|error| format!("failed to start a temporary server: {error}"))?;
         let socket = socket_in(open.as_raw_fd());
         let mut server = Self { child, dir, _open: open, log };
         let connection = Connection::new(
@@ -169,10 +170,8 @@ mod tests {
         let mut command = Command::new("sleep");
         kill_on_parent_exit(command.arg("10"));
         // The kernel treats the spawning thread as the parent.
-        let child = std::thread::spawn(move || command.spawn()).join().expect("join the thread");
-        assert_eq!(
-            child.expect("spawn the child").wait().expect("wait for the child").signal(),
-            Some(libc::SIGKILL)
-        );
+        let child = std::thread::spawn(move || command.spawn()).join().expect("the thread panicked");
+        let status = child.expect("failed to spawn the child").wait().expect("failed to wait for the child");
+        assert_eq!(status.signal(), Some(libc::SIGKILL));
     }
 }

@@ -63,7 +63,8 @@ impl OwnedDirectory {
     /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
     /// belongs to something else.
     pub fn claim(path: &Path, layout: &Layout) -> Result<Self> {
-        let anchored = |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("layouts are valid patterns");
+        let anchored =
+            |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern");
         let directory = Self {
             path: path.to_owned(),
             marker: layout.marker,
@@ -95,8 +96,8 @@ impl OwnedDirectory {
         &self.path
     }
 
-    /// Lists the subdirectory `below` recursively, or everything if `below` is empty. The marker is omitted.
-    /// Fails if a symbolic link has the name of one of the tool's entries.
+    /// Lists the subdirectory `subdir` recursively, or everything if `subdir` is empty. The marker is
+    /// omitted. Fails if a symbolic link has the name of one of the tool's entries.
     pub fn list(&self, below: &str) -> Result<Listing> {
         let mut listing = Listing::default();
         self.walk(below, &mut listing)?;
@@ -130,7 +131,7 @@ impl OwnedDirectory {
         Ok(())
     }
 
-    /// Deletes the tool's entries under `below` whose relative paths `is_obsolete` selects.
+    /// Deletes the tool's entries under `subdir` whose relative paths `is_obsolete` selects.
     pub fn delete(&self, below: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
         let listing = self.list(below)?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {

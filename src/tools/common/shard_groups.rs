@@ -13,7 +13,7 @@ pub struct RequiredRange {
     pub time: TimeRange,
 }
 
-/// Creates a shard group for each uncovered part of `spans`. Returns metadata in which all of them are
+/// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are
 /// covered.
 pub fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> Result<ClusterMeta> {
     loop {

@@ -211,7 +211,7 @@ impl WorkDir {
 
     /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
     pub fn remove(self) -> Result<()> {
-        // First, so that an interrupted removal does not look like a legacy migration.
+        // Delete the target file first, so that an interrupted removal does not look like a legacy migration.
         self.directory.delete("", |name| name == TARGET)?;
         match self.paused_policies()?.is_empty() {
             true => self.directory.remove(),

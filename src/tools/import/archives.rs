@@ -152,7 +152,7 @@ impl Drop for Unpacked<'_> {
 }
 
 /// Unpacks the shards that are stored in archives and passes the others through. Truncated or corrupt
-/// archives are recorded in `findings`.
+/// archives are recorded in `diagnostics`.
 pub fn unpack<'a>(
     shards: &[ShardFiles],
     work: &'a WorkDir,

@@ -28,7 +28,7 @@ use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::Window;
 use crate::{Result, with_path};
 
-/// Maximum number of findings of one kind that are reported individually.
+/// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
 
 pub struct ImportTask {
@@ -114,7 +114,7 @@ fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
 /// Collects the fields within `time`. Also returns whether any value is outside its shard group's time range.
 fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fields, bool) {
     let (mut fields, mut last, mut keys) = (Fields::default(), 0, KeyReader::default());
-    // Discard findings here, because reading the values reports them again.
+    // Discard diagnostics here, because reading the values reports them again.
     let mut findings = Findings::default();
     let (mut walk, mut series) = (inputs.walk(&mut findings), Series::default());
     let mut has_out_of_range = false;

@@ -88,8 +88,8 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// Returns the named measurement, adding it if necessary. `last` caches the previous result's index,
-    /// because adjacent series usually share a measurement.
+    /// Returns the named measurement, adding it if necessary. `last_index` caches the previous result's
+    /// index, because adjacent series usually share a measurement.
     pub fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
         if self.measurements.get(*last).is_none_or(|known| known.name != name) {
             *last = match self.by_name.get(name) {

@@ -206,7 +206,7 @@ enum Cursor<'a> {
 impl<'a> Cursor<'a> {
     fn key(&self) -> Option<&[u8]> {
         match self {
-            Self::File { keys, is_exhausted: is_over } => (!is_over).then_some(keys.key.as_slice()),
+            Self::File { keys, is_exhausted } => (!is_exhausted).then_some(keys.key.as_slice()),
             Self::Wal { next, .. } => next.map(|(key, _)| key.as_slice()),
         }
     }
@@ -214,10 +214,10 @@ impl<'a> Cursor<'a> {
     /// Advances to the next key. A corrupt index ends the cursor.
     fn advance(&mut self, findings: &mut Findings) {
         match self {
-            Self::File { keys, is_exhausted: is_over } => match keys.next() {
-                Ok(has_key) => *is_over = !has_key,
+            Self::File { keys, is_exhausted } => match keys.next() {
+                Ok(has_key) => *is_exhausted = !has_key,
                 Err(corruption) => {
-                    *is_over = true;
+                    *is_exhausted = true;
                     findings.corruptions.push(corruption);
                 }
             },
@@ -281,7 +281,7 @@ impl<'a> Series<'a> {
     }
 }
 
-/// See [`Inputs::walk`].
+/// A cursor over the merged series of all inputs, in key order.
 pub struct Walk<'a> {
     cursors: Vec<Cursor<'a>>,
     key: Vec<u8>,

@@ -53,8 +53,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a field's values within `span`, sorted by time and coerced to `wanted`. Values that cannot be
-    /// coerced are appended to `rejected`.
+    /// Reads a field's values within `span`, sorted by time and coerced to `target_type`. Values that cannot
+    /// be coerced are appended to `rejected`.
     pub fn field(
         &mut self,
         series: &Series<'_>,
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
         decoded
     }
 
-    /// Decodes the `nth` block of a field and appends it to `out`.
+    /// Decodes the field's block at `block_index` and appends it to `out`.
     fn block(
         &mut self,
         input: usize,
@@ -168,7 +168,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends `later` to `all`.
+/// Appends `later` to `merged`.
 fn append(all: &mut TimedValues, mut later: TimedValues) {
     if all.times.is_empty() {
         *all = later;
@@ -181,8 +181,8 @@ fn append(all: &mut TimedValues, mut later: TimedValues) {
     all.times.append(&mut later.times);
 }
 
-/// Coerces values to `wanted`. Integers become floats if the conversion is exact. Other mismatched values and
-/// non-finite floats go to `rejected`.
+/// Coerces values to `target_type`. Integers become floats if the conversion is exact. Other mismatched
+/// values and non-finite floats go to `rejected`.
 fn coerce(decoded: TimedValues, wanted: FieldType, rejected: &mut Vec<RejectedValue>) -> TimedValues {
     let is_finite = |data: &ColumnData| match data {
         ColumnData::Float(values) => values.iter().all(|value| value.is_finite()),

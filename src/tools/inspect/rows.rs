@@ -86,7 +86,7 @@ pub async fn for_each(
 }
 
 impl SeriesRows<'_> {
-    /// Appends line protocol for each row whose timestamp passes `is_wanted`.
+    /// Appends line protocol for each row whose timestamp passes `time_filter`.
     pub fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
         let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));

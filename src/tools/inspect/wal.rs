@@ -23,7 +23,7 @@ const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
 /// Segment size of the new WAL, which receives no writes.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. For `mark`, see
+/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. For `watermark`, see
 /// [`Store::set_watermark`].
 async fn replay(
     disk: &BlockingDisk,
@@ -48,8 +48,7 @@ async fn replay(
     Ok(corruptions.chain(store.take_field_corruptions()).collect())
 }
 
-/// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in the `changes`
-/// directory.
+/// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in `overlay_dir`.
 pub fn replay_into_overlay(layout: &mut DataLayout, changes: &Path) -> Result<()> {
     let wals = layout.numeric_entries("wal")?;
     if wals.is_empty() {
@@ -101,12 +100,12 @@ mod tests {
 
     /// Returns the surviving value after replaying two writes of one point with these HLC timestamps.
     async fn surviving_value(clocks: [u64; 2], mark: u64) -> ColumnData {
-        let (root, changes) =
-            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let (root, changes) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let disk = BlockingDisk::new(root.path());
-        disk.create_dir_all("wal").await.expect("create the directory");
-        let replay = WalReplay::open(disk.clone(), 3, WalOptions::default()).await.expect("an empty log");
-        let (wal, _) = replay.finish(0).await.expect("finish the replay");
+        disk.create_dir_all("wal").await.expect("failed to create the WAL directory");
+        let replay =
+            WalReplay::open(disk.clone(), 3, WalOptions::default()).await.expect("failed to open the WAL");
+        let (wal, _) = replay.finish(0).await.expect("failed to finish the replay");
         for clock in clocks {
             let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
             let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
@@ -115,19 +114,24 @@ mod tests {
             builder.add_row(series, shape, 7, &values);
             let batch = builder.finish(clock, 1);
             let entry = Entry::Write { shard: ShardId(5), group: ShardGroupId(2), batch: batch.as_bytes() };
-            wal.append(&[entry]).await.expect("written");
+            wal.append(&[entry]).await.expect("failed to append to the WAL");
         }
         let disk = disk.with_overlay(changes.path());
-        let corruptions = super::replay(&disk, vec![3], HashSet::from([5]), mark).await.expect("replayed");
+        let corruptions =
+            super::replay(&disk, vec![3], HashSet::from([5]), mark).await.expect("failed to replay the WAL");
         assert!(corruptions.is_empty(), "{corruptions:?}");
         let made = changes.path().join("whole.tsm");
         let file = compact_to_single_file(&disk, "data/2/5", &made.to_string_lossy())
             .await
-            .expect("read")
-            .expect("rows");
-        let reader = TsmReader::open(&disk, &file, BlockCache::new(0)).await.expect("opened");
-        let series = reader.uncached_cursor().next().await.expect("read").expect("a series");
-        let mut rows = reader.read_block(&series.blocks[0], ColumnSelection::All).await.expect("read");
+            .expect("failed to compact the shard")
+            .expect("the shard has no rows");
+        let reader =
+            TsmReader::open(&disk, &file, BlockCache::new(0)).await.expect("failed to open the TSM file");
+        let series = reader.uncached_cursor().next().await.unwrap().expect("the file has no series");
+        let mut rows = reader
+            .read_block(&series.blocks[0], ColumnSelection::All)
+            .await
+            .expect("failed to read the block");
         assert_eq!(rows.times, [7]);
         rows.columns.swap_remove(0).1.data
     }

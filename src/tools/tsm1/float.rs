@@ -156,7 +156,7 @@ mod tests {
             let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
             let (mut bytes, mut back) = (Vec::new(), Vec::new());
             encode(&values, &mut bytes);
-            decode(&bytes, &mut Vec::new(), &mut back).expect("decode");
+            decode(&bytes, &mut Vec::new(), &mut back).expect("failed to decode the floats");
             let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
             prop_assert_eq!(bits(&back), bits(&values));
         }

@@ -25,7 +25,7 @@ const PACKINGS: [(usize, u32); 16] = [
     (1, 60),
 ];
 
-/// Calls `each` with every decoded number.
+/// Calls `on_value` with every decoded number.
 #[inline]
 pub fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
@@ -102,7 +102,7 @@ mod tests {
         )) {
             let (mut bytes, mut back) = (Vec::new(), Vec::new());
             prop_assert!(encode(&numbers, &mut bytes));
-            decode(&bytes, |number| back.push(number)).expect("words");
+            decode(&bytes, |number| back.push(number)).expect("failed to decode the packed numbers");
             prop_assert_eq!(back, numbers);
         }
     }

@@ -51,7 +51,7 @@ proptest! {
             .collect();
         for values in columns(&numbers[..times.len()]) {
             let bytes = block(&times, &values);
-            let opened = Block::open(&bytes).expect("valid checksum");
+            let opened = Block::open(&bytes).expect("failed to open the block");
             prop_assert_eq!(opened.field_type, values.field_type());
             prop_assert_eq!(Decoder::default().decode(&opened), Ok((times.clone(), values)));
         }
@@ -62,7 +62,7 @@ proptest! {
         kind in 0..5u8,
         bytes in prop::collection::vec(any::<u8>(), 1..80),
     ) {
-        let field_type = super::block::type_of(kind).expect("a type");
+        let field_type = super::block::type_of(kind).expect("invalid type code");
         let mut decoder = Decoder::default();
         let _ = decoder.times(&bytes, &mut Vec::new());
         let _ = decoder.values(&bytes, &mut Column::empty(field_type).data);
@@ -77,7 +77,7 @@ fn checksum_detects_every_flipped_bit() {
     for at in 0..8 * bytes.len() {
         let mut changed = bytes.clone();
         changed[at / 8] ^= 1 << (at % 8);
-        assert!(Block::open(&changed).is_err(), "bit {at}");
+        assert!(Block::open(&changed).is_err(), "flipping bit {at} was not detected");
     }
 }
 
@@ -127,10 +127,10 @@ fn tsm_file_round_trips_and_corruption_is_detected() {
         // The index has no checksum, so corruption there may go undetected.
         assert!(
             read_file(&path).is_err() || read_file(&path).unwrap() != wanted || at > bytes.len() / 2,
-            "byte {at}"
+            "corruption at byte {at} was not detected"
         );
         fs::write(&path, &bytes[..at]).unwrap();
-        assert!(read_file(&path).is_err(), "cut at {at}");
+        assert!(read_file(&path).is_err(), "truncation at byte {at} was not detected");
     }
 }
 
