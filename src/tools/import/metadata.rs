@@ -269,8 +269,7 @@ fn resume_retention(
 
 /// Returns whether a subscription destination is the target itself, which would forward points in a loop.
 fn points_at(url: &str, target: &Target) -> bool {
-    let host_port = url.split_once("://").map_or(url, |(_, host_port)| host_port).trim_end_matches('/');
-    let Ok(mut addresses) = host_port.to_socket_addrs() else { return false };
+    let Ok(mut addresses) = host_and_port(url).to_socket_addrs() else { return false };
     let server = &target.connection.target().address;
     match target.connection.target().unix {
         // The target is local and listens on the configured port.
@@ -283,6 +282,38 @@ fn points_at(url: &str, target: &Target) -> bool {
                 .map(Iterator::collect)
                 .unwrap_or_default();
             addresses.any(|address| own.contains(&address))
+        }
+    }
+}
+
+/// Returns the `host:port` of a URL, without its scheme, credentials, path, query or fragment. Must split the
+/// URL in the same way as the subscriber's `Destination::parse`.
+fn host_and_port(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    authority.rsplit_once('@').map_or(authority, |(_, address)| address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::host_and_port;
+
+    #[test]
+    fn host_and_port_ignores_credentials_and_path() {
+        for (url, expected) in [
+            ("http://db:8086", "db:8086"),
+            ("http://db:8086/", "db:8086"),
+            ("http://db:8086/prefix/", "db:8086"),
+            ("http://db:8086?db=a", "db:8086"),
+            ("http://db:8086#fragment", "db:8086"),
+            ("http://user:secret@db:8086", "db:8086"),
+            ("https://user:p@ss@db:8086/prefix", "db:8086"),
+            ("http://db:8086/a@other:9000", "db:8086"),
+            ("http://user:secret@[::1]:8086/prefix", "[::1]:8086"),
+            ("db:8086", "db:8086"),
+            ("", ""),
+        ] {
+            assert_eq!(host_and_port(url), expected, "wrong address for {url:?}");
         }
     }
 }
