@@ -214,3 +214,14 @@ fn newer_system_time_zones_take_precedence() {
     let reply = client.request("GET", &path.replace("America/Vancouver", "Europe/Oslo"), &[], b"");
     assert!(reply.body.contains("2026-12-01T09:00:00+01:00"), "{}", reply.body);
 }
+
+/// InfluxDB's configuration files use 0 for "no limit".
+#[test]
+fn cache_limit_of_zero_accepts_writes() {
+    let node = Node::start_prepared("", |command| {
+        command.env("INFLUXDB_DATA_CACHE_MAX_MEMORY_SIZE", "0");
+    });
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m v=1 1").status, 204);
+}
