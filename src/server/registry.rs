@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use tidemark_engine::disk::uring::UringDisk;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef};
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -16,6 +16,7 @@ use super::process::recent_logs::RecentWarnings;
 use super::services::Services;
 use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
+use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
     CoreStats, GapClocks, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementStats, TaggedStats,
@@ -72,6 +73,13 @@ impl NodeServices for ServiceRegistry {
 
     fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
         self.services.get().map_or_else(Vec::new, |services| services.writer.late.exchange(watches))
+    }
+
+    fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {
+        let services = self.services.get().filter(|services| !services.writer.late.is_empty())?;
+        let recorder =
+            services.writer.late.replica_recorder(&services.cores.view().current(), group, time)?;
+        Some(Box::new(recorder))
     }
 
     fn run_continuous_queries(

@@ -5,6 +5,11 @@
 //! new watches. A write is checked only after it is stored, so if a query advances its watch before reading,
 //! each point is either visible to the query or recorded as late.
 //!
+//! A query reads one replica of each shard, which may get a point long after it was acknowledged. In a
+//! cluster, every replica therefore also checks the rows that it stores, whether they come from a write, a
+//! hint or a gap repair ([`ReplicaRecorder`]). The last replica to get a point causes the final
+//! recomputation.
+//!
 //! A node that the leader cannot reach keeps outdated watches while more windows are computed. A point
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores
 //! windows that are not due.
@@ -12,11 +17,13 @@
 use std::cell::{Cell, RefCell};
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::TimeRange;
+use tidemark_engine::model::{Batch, ShardGroupId, TimeRange};
 use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
+use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
 use crate::cores::request::{LateMark, LateWatch};
+use crate::cores::serve::observer::WriteObserver;
 
 /// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
 /// recomputation.
@@ -93,6 +100,16 @@ impl LateWatch {
         time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
     }
 
+    /// Returns the time bucket that contains `time`.
+    fn bucket(&self, time: i64) -> TimeRange {
+        let start = self.grain_start(time);
+        TimeRange::new(start, start.saturating_add(self.grain.max(1)))
+    }
+
+    fn matches_measurement(&self, measurement: &[u8]) -> bool {
+        self.measurement.as_ref().is_none_or(|name| name == measurement)
+    }
+
     /// Returns the time before which a point received at `now` is late.
     fn late_before(&self, now: i64) -> i64 {
         self.before.max(self.grain_start(now))
@@ -153,6 +170,86 @@ impl LateTracker {
     ) -> LateRecorder<'a> {
         LateRecorder { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
     }
+
+    /// Returns a recorder for rows that this core stores in `group`, which contains `time`. Returns `None` if
+    /// the group is not watched, and on a single node, where the coordinator sees every write being stored.
+    pub fn replica_recorder(
+        &self,
+        meta: &ClusterMeta,
+        group: ShardGroupId,
+        time: i64,
+    ) -> Option<ReplicaRecorder<'_>> {
+        if meta.nodes.len() < 2 {
+            return None;
+        }
+        let reads_group = |watch: &LateWatch| {
+            let policy = meta.retention_policy(&watch.database, &watch.retention_policy);
+            policy.and_then(|policy| policy.group_at(time)).is_some_and(|found| found.id == group)
+        };
+        let watched = self.watched.borrow();
+        let watches = watched.iter().map(|(watch, _)| watch).filter(|watch| reads_group(watch));
+        let written: Vec<_> = watches.map(|watch| (watch.clone(), TimeRangeSet::default())).collect();
+        (!written.is_empty()).then_some(ReplicaRecorder { late: self, written })
+    }
+}
+
+/// Records the late points among the rows that a replica stores.
+pub struct ReplicaRecorder<'a> {
+    late: &'a LateTracker,
+    /// Each watch with all the time buckets that the write touches. Which of them are late is decided once
+    /// the rows are stored, because the watch may advance in the meantime.
+    written: Vec<(LateWatch, TimeRangeSet)>,
+}
+
+/// Adds the time bucket of each of `times` to `buckets`.
+fn add_buckets(buckets: &mut TimeRangeSet, watch: &LateWatch, times: impl Iterator<Item = i64>) {
+    let mut last = TimeRange::new(0, 0);
+    for time in times {
+        if !last.contains(time) {
+            last = watch.bucket(time);
+            buckets.add(last);
+        }
+    }
+}
+
+impl WriteObserver for ReplicaRecorder<'_> {
+    fn add_batch(&mut self, batch: &Batch) {
+        let (earliest, latest) = batch.times();
+        for (watch, buckets) in &mut self.written {
+            let is_watched = |shape: u32| watch.matches_measurement(batch.shape(shape).measurement());
+            let mut shapes = 0..batch.shape_count() as u32;
+            if !shapes.any(is_watched) {
+                continue;
+            }
+            // Most batches fall into one bucket, so their rows need not be read.
+            let first = watch.bucket(earliest);
+            if first.contains(latest) {
+                buckets.add(first);
+            } else {
+                let rows = batch.rows().filter(|row| is_watched(row.shape));
+                add_buckets(buckets, watch, rows.map(|row| row.timestamp));
+            }
+        }
+    }
+
+    fn add_rows(&mut self, measurement: &[u8], times: &[i64]) {
+        for (watch, buckets) in &mut self.written {
+            if watch.matches_measurement(measurement) {
+                add_buckets(buckets, watch, times.iter().copied());
+            }
+        }
+    }
+
+    fn stored(&mut self, now: i64) {
+        let mut watched = self.late.watched.borrow_mut();
+        for (earlier, buckets) in &self.written {
+            // The watches of one query differ only in their source, so any of them can hold the ranges.
+            let current = watched.iter_mut().find(|(watch, _)| watch.id == earlier.id);
+            let Some((watch, recorded)) = current else { continue };
+            let late = TimeRange::new(i64::MIN, watch.late_before(now));
+            buckets.as_slice().iter().for_each(|range| recorded.add(range.intersect(&late)));
+        }
+    }
 }
 
 /// Records the late points of one body.
@@ -182,7 +279,7 @@ impl LateRecorder<'_> {
             let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
                 watch.database == self.database
                     && watch.retention_policy == self.retention_policy
-                    && watch.measurement.as_ref().is_none_or(|name| *name == *point.shape.measurement)
+                    && watch.matches_measurement(&point.shape.measurement[..])
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
@@ -191,8 +288,7 @@ impl LateRecorder<'_> {
             if last.contains(point.timestamp) {
                 continue;
             }
-            let start = watch.grain_start(point.timestamp);
-            *last = TimeRange::new(start, start.saturating_add(watch.grain.max(1)));
+            *last = watch.bucket(point.timestamp);
             if point.timestamp < watch.late_before(self.now) {
                 recorded.add(*last);
             }
@@ -275,6 +371,27 @@ mod tests {
         );
         write(&late, "m v=1 5\n", 0);
         assert_eq!(late.exchange(vec![]), vec![]);
+    }
+
+    #[test]
+    fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
+        let watch = |before| LateWatch {
+            id: 0,
+            database: "db".into(),
+            retention_policy: "rp".into(),
+            measurement: Some("m".into()),
+            before,
+            grain: 10,
+        };
+        let late = LateTracker::default();
+        late.exchange(vec![watch(100)]);
+        let mut recorder =
+            ReplicaRecorder { late: &late, written: vec![(watch(100), TimeRangeSet::default())] };
+        recorder.add_rows(b"m", &[5, 7, 105, 115]);
+        recorder.add_rows(b"other", &[50]);
+        assert_eq!(late.exchange(vec![watch(110)]), []);
+        recorder.stored(0);
+        assert_eq!(late.exchange(vec![]), [LateMark { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]);
     }
 
     #[test]

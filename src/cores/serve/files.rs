@@ -42,10 +42,18 @@ impl<D: Disk> Server<D> {
 
     async fn install_newer(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
         let manifest = parse_manifest(manifest)?;
+        let mut observers = Vec::new();
         for file in &manifest.files {
             self.verify_and_register_fields(shard, file.id).await?;
+            if let Some(mut observer) = self.services.observe_write(shard.group, file.time_min) {
+                let visit = |measurement: &[u8], times: &[i64]| observer.add_rows(measurement, times);
+                self.store.visit_incoming(shard, file.id, visit).await?;
+                observers.push(observer);
+            }
         }
-        self.store.import_versions(shard, &manifest).await
+        self.store.import_versions(shard, &manifest).await?;
+        observers.iter_mut().for_each(|observer| observer.stored(self.cores.runtime().wall_ns()));
+        Ok(())
     }
 
     async fn install_replica(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {

@@ -9,6 +9,7 @@
 mod background;
 pub mod digest;
 pub mod files;
+pub mod observer;
 mod server;
 mod services;
 

@@ -41,7 +41,7 @@ pub struct Server<D: Disk> {
     pub(super) cores: Cores,
     /// Set only on core 0.
     meta: Option<MetaStore>,
-    services: Rc<dyn NodeServices>,
+    pub(super) services: Rc<dyn NodeServices>,
     pub(super) digests: RefCell<Digests>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
     write_rate_sample: Cell<(u64, u64, bool)>,
@@ -196,7 +196,16 @@ impl<D: Disk> Server<D> {
         // If the write pool is full, wait up to the write timeout for snapshots to free memory. After that,
         // the store rejects the write.
         self.cores.runtime().timeout(self.cores.write_timeout(), self.store.wait_for_capacity(&writes)).await;
-        self.store.write(writes, self.now_ns()).await
+        let mut observers = Vec::new();
+        for write in &writes {
+            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0) {
+                observer.add_batch(&write.batch);
+                observers.push(observer);
+            }
+        }
+        let outcomes = self.store.write(writes, self.now_ns()).await?;
+        observers.iter_mut().for_each(|observer| observer.stored(self.cores.runtime().wall_ns()));
+        Ok(outcomes)
     }
 
     /// Registers fields with the shard group's type authority core. Caches and returns their authoritative

@@ -1,10 +1,11 @@
 //! The interface through which a core serves requests that belong to higher layers.
 
 use tidemark_engine::Result;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef};
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
+use super::observer::WriteObserver;
 use crate::cores::CoreStats;
 use crate::cores::in_flight::GapClocks;
 use crate::cores::request::{
@@ -21,6 +22,11 @@ pub trait NodeServices: 'static {
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
     fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark>;
+    /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
+    /// `time` is any timestamp of the write.
+    fn observe_write(&self, _group: ShardGroupId, _time: i64) -> Option<Box<dyn WriteObserver + '_>> {
+        None
+    }
     /// Resolves when the queries have run. The error message is meant for the client.
     fn run_continuous_queries(
         &self,
