@@ -58,7 +58,8 @@ fn failed_run_is_reported_and_retried() {
     client.query("", "CREATE DATABASE db; CREATE DATABASE target");
     client.query(
         "",
-        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO target.autogen.n FROM m GROUP BY time(1m) END",
+        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO target.autogen.n FROM m \
+         GROUP BY time(1m) END",
     );
     // Wait for the automatic first run of the new query before dropping its target.
     client.query_until("", "SHOW DIAGNOSTICS FOR 'continuous_queries'", "\"cq\"");
@@ -266,4 +267,102 @@ fn late_point_does_not_recompute_the_next_offset_window() {
     client.write("db=db", &format!("m v=7 {}", 21 * MINUTE));
     run_query_at(&client, "cq", 53 * MINUTE);
     assert_eq!(windows(&client, "n"), [(13, 7.0), (23, 3.0)]);
+}
+
+/// Writes points that reach the leader's replica only after the leader has computed their windows, and checks
+/// that the windows are recomputed. Returns the leader's log.
+fn check_delayed_replication(hint_settings: &str, before_stop: impl Fn(&Node)) -> String {
+    let configuration = format!("{MANUAL_RUNS}[hinted-handoff]\n{hint_settings}");
+    let start =
+        |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, &configuration, |_| {});
+    let mut leader = start("");
+    let mut follower = start(&leader.bind_address);
+    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
+    wait_until("both nodes have the first point", || {
+        follower.client().write("db=db&consistency=all", &format!("m v=1 {}", 10 * MINUTE)).status == 204
+    });
+    create_sum(&leader.client(), "time(1m)");
+    run_query_at(&leader.client(), "cq", 10 * MINUTE);
+
+    // One point is on time, and one is late. The follower forgets both when it stops.
+    leader.stop();
+    let points = format!("m v=10 {}\nm v=7 {}", 10 * MINUTE + 1, 5 * MINUTE);
+    wait_until("the follower accepts the points", || {
+        follower.client().write("db=db&consistency=one", &points).status == 204
+    });
+    before_stop(&follower);
+    follower.stop();
+    leader.restart();
+    let client = leader.client();
+    wait_until("the window is computed without the follower's point", || {
+        let path = format!("/data/process_continuous_queries?db=db&time={}", 11 * MINUTE);
+        client.request("POST", &path, &[], b"").status == 204 && windows(&client, "n") == [(10, 1.0)]
+    });
+
+    follower.restart();
+    wait_until("the windows are recomputed", || {
+        run_query_at(&client, "cq", 20 * MINUTE);
+        windows(&client, "n") == [(5, 7.0), (10, 11.0)]
+    });
+    leader.log()
+}
+
+#[test]
+fn points_delivered_as_hints_trigger_recomputation() {
+    check_delayed_replication("", |_| {});
+}
+
+#[test]
+fn points_delivered_by_gap_repair_trigger_recomputation() {
+    let log = check_delayed_replication("max-age = \"1ms\"\npurge-interval = \"100ms\"\n", |follower| {
+        wait_until("the hints are dropped", || follower.log().contains("dropped hints"));
+    });
+    assert!(log.contains("fetched missing writes"), "{log}");
+}
+
+/// Stores the results of `field` for ten windows with the values 0 to 9, and adds 90 to window 5 with a late
+/// point. Returns the stored results from window 4 on.
+fn results_after_late_point(field: &str) -> Vec<f64> {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let points: String = (0..10).map(|at| format!("m v={at} {}\n", (10 + at) * MINUTE)).collect();
+    client.write("db=db", &points);
+    let select = format!("SELECT {field} INTO n FROM m");
+    client.query("db", &format!("{select} WHERE time >= 10m AND time < 20m GROUP BY time(1m)"));
+    client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END"));
+    run_query_at(&client, "cq", 30 * MINUTE);
+    client.write("db=db", &format!("m v=90 {}", 15 * MINUTE + 1));
+    run_query_at(&client, "cq", 31 * MINUTE);
+    windows(&client, "n").into_iter().filter(|(minute, _)| *minute >= 14).map(|(_, value)| value).collect()
+}
+
+#[test]
+fn late_point_recomputes_the_dependent_windows_of_a_transformation() {
+    assert_eq!(results_after_late_point("difference(sum(v))"), [1.0, 91.0, -89.0, 1.0, 1.0, 1.0]);
+    assert_eq!(results_after_late_point("moving_average(sum(v), 3)"), [3.0, 34.0, 35.0, 36.0, 7.0, 8.0]);
+}
+
+#[test]
+fn late_point_keeps_the_results_of_a_function_with_unbounded_history() {
+    assert_eq!(results_after_late_point("cumulative_sum(sum(v))"), [10.0, 15.0, 21.0, 28.0, 36.0, 45.0]);
+}
+
+#[test]
+fn late_point_keeps_the_results_of_a_dropped_shard_group() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY sums ON db DURATION INF REPLICATION 1");
+    client.write("db=db", &format!("m v=5 {}", 10 * MINUTE));
+    let shards: serde_json::Value = serde_json::from_str(&client.query("", "SHOW SHARDS")).expect("JSON");
+    let databases = shards["results"][0]["series"].as_array().expect("no databases");
+    let shard = &databases.iter().find(|series| series["name"] == "db").expect("no shards")["values"][0][0];
+    let select = "SELECT sum(v) INTO sums.n FROM m GROUP BY time(1m)";
+    client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END"));
+    run_query_at(&client, "cq", 11 * MINUTE);
+    client.query("", &format!("DROP SHARD {shard}"));
+    client.write("db=db", &format!("m v=1 {}", 10 * MINUTE + 1));
+    run_query_at(&client, "cq", 12 * MINUTE);
+    assert_eq!(windows(&client, "m"), [(10, 1.0)]);
+    assert_eq!(windows(&client, "sums.n"), [(10, 5.0)]);
 }

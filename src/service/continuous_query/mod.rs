@@ -10,12 +10,13 @@
 //! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart.
 //!
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
-//! therefore recomputed outside the schedule only if it received a late point, and never if part of its
-//! source data may have expired.
+//! therefore recomputed outside the schedule only if a late point affects it ([`history`]), and never if part
+//! of its source data may have expired or was in a deleted shard group.
 //!
 //! A crash can miss late points that were not persisted yet, and those that arrive before the first round
 //! after startup. It never skips a scheduled window.
 
+mod history;
 mod other_nodes;
 pub mod schedule;
 
@@ -296,7 +297,7 @@ impl Service {
     /// Installs new watches and collects late points (step 2).
     async fn exchange_late(&mut self, data: &ClusterMeta, jobs: &[Job]) {
         let mut watches = Vec::new();
-        for job in jobs {
+        for job in jobs.iter().filter(|job| job.definition.recomputes_late_points()) {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
             for source in job.definition.sources() {
                 watches.push(LateWatch {
@@ -315,12 +316,12 @@ impl Service {
             let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
             marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
         }
-        for (key, progress) in &mut self.progress {
-            let id = watch_id(key);
+        for job in jobs {
+            let Some(progress) = self.progress.get_mut(&job.key) else { continue };
+            let Some(last_run) = progress.last_run else { continue };
+            let id = watch_id(&job.key);
             let ranges = marks.iter().filter(|mark| mark.watch_id == id).flat_map(|mark| &mark.ranges);
-            // Later windows are left to the schedule.
-            let before = watches.iter().find(|watch| watch.id == id).map_or(i64::MAX, |watch| watch.before);
-            ranges.for_each(|range| progress.pending.add(TimeRange::new(range.start, range.end.min(before))));
+            ranges.for_each(|late| progress.pending.add(job.definition.recompute_range(*late, last_run)));
         }
     }
 
@@ -336,7 +337,9 @@ impl Service {
         for _ in 0..STATEMENTS_MAX {
             let Some(range) = self.next_range(job, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
-            match self.execute(job, part, now).await {
+            // Overlap the parts of a range, so that no result is lost to a warm-up between them.
+            let start = job.definition.warm_up_start(part.start).max(range.start);
+            match self.execute(job, TimeRange::new(start, part.end), now).await {
                 Ok(()) => {}
                 Err(error) => return self.record_failure(&job.key, &job.database, error),
             }
@@ -467,7 +470,8 @@ fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, data: &Clu
         if oldest > i64::MIN {
             ranges.remove_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
         }
-        // Also exclude deleted shard groups, which may have expired under a shorter retention duration.
+        // Also exclude shard groups that were dropped, or that expired under a shorter retention duration.
+        // The stored results include their points, and a recomputation would not.
         for group in
             policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > oldest)
         {

@@ -19,6 +19,8 @@ use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
+use super::history::History;
+
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
 
@@ -34,6 +36,8 @@ pub struct Definition {
     every: i64,
     /// `RESAMPLE FOR`, or by default the longer of the window interval and the run interval.
     look_back: i64,
+    /// `None` if the history is unbounded. Late points are then ignored.
+    history: Option<History>,
 }
 
 /// A source that a continuous query reads.
@@ -66,7 +70,9 @@ impl Definition {
             duration => duration,
         };
         let windows = |every| unbounded_windows(every, offset, compiled.zone);
-        Ok(Self { windows: windows(interval), runs: windows(every), select, interval, every, look_back })
+        let (windows, runs) = (windows(interval), windows(every));
+        let history = History::of(&select, interval);
+        Ok(Self { windows, runs, select, interval, every, look_back, history })
     }
 
     /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has
@@ -113,13 +119,43 @@ impl Definition {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
     }
 
-    /// Returns the windows whose results may depend on points in `range`.
+    /// Returns the windows that a statement must not cover if it is to avoid reading points in `range`.
     pub fn windows_reading(&self, range: TimeRange) -> TimeRange {
-        let mut windows = self.widen(range);
-        for _ in 0..earlier_windows_read(&self.select) {
-            windows.end = self.windows.bounds(windows.end).1;
+        let windows = self.widen(range);
+        TimeRange::new(
+            windows.start,
+            self.windows_after(windows.end, earlier_windows_read(&self.select) as u64),
+        )
+    }
+
+    /// Returns the range of a statement that updates the results that depend on late points in `late`,
+    /// except for those that the schedule will compute anyway. The range may be empty.
+    pub fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
+        let mut limit = self.closed_before(last_run);
+        if self.history.is_some_and(|history| history.warm_up > 0) {
+            // A scheduled run produces no results for its first windows, so they cannot be left to it.
+            limit = limit.max(self.windows.start_of(last_run));
         }
-        windows
+        let Some(history) = self.history.filter(|_| late.start < limit) else { return TimeRange::new(0, 0) };
+        let late = self.widen(late);
+        let end = self.windows_after(late.end, history.windows).min(limit);
+        TimeRange::new(self.warm_up_start(late.start), end)
+    }
+
+    /// Returns where a statement must start to produce a result for the window that starts at `start`.
+    pub fn warm_up_start(&self, start: i64) -> i64 {
+        let warm_up = self.history.map_or(0, |history| history.warm_up);
+        (0..warm_up).fold(start, |start, _| self.windows.start_of(start.saturating_sub(1)))
+    }
+
+    /// Returns the window boundary that is `count` windows after `boundary`.
+    fn windows_after(&self, boundary: i64, count: u64) -> i64 {
+        (0..count).fold(boundary, |boundary, _| self.windows.bounds(boundary).1)
+    }
+
+    /// Returns whether late points cause recomputation.
+    pub fn recomputes_late_points(&self) -> bool {
+        self.history.is_some()
     }
 
     /// Returns a length in nanoseconds that divides the distance between any two window boundaries.
@@ -184,8 +220,8 @@ fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
 }
 
-/// Returns an upper bound on the number of preceding windows that a window's result depends on. A
-/// transformation of an aggregate, such as `derivative(mean(v))`, depends on one.
+/// Returns an upper bound on the number of windows that a statement reads before its time range. Each
+/// transformation of an aggregate reads one, even a moving average whose [`History`] is longer.
 fn earlier_windows_read(select: &SelectStatement) -> usize {
     let per_field = select.fields.iter().map(|field| {
         let mut nested = 0;
@@ -329,6 +365,30 @@ mod tests {
         };
         check("SELECT mean(v) INTO n FROM m", 1);
         check("SELECT derivative(mean(v)) INTO n FROM m", 2);
+    }
+
+    #[test]
+    fn late_point_recomputes_the_dependent_windows() {
+        // The last run was at minute 20. All times are in minutes.
+        let check = |resample: &str, field: &str, late: i64, expected: Option<(i64, i64)>| {
+            let query = format!(
+                "CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN SELECT {field} INTO n FROM m \
+                 GROUP BY time(1m) END"
+            );
+            let query = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+                .expect("failed to parse the continuous query");
+            let range = query.recompute_range(TimeRange::new(late * MINUTE, late * MINUTE + 1), 20 * MINUTE);
+            let minutes = (!range.is_empty()).then_some((range.start / MINUTE, range.end / MINUTE));
+            assert_eq!(minutes, expected, "{resample} {field} {late}");
+        };
+        check("", "sum(v)", 10, Some((10, 11)));
+        check("", "difference(sum(v))", 10, Some((10, 12)));
+        check("", "difference(sum(v))", 19, Some((19, 20)));
+        check("", "moving_average(sum(v), 3)", 10, Some((9, 13)));
+        check("", "moving_average(sum(v), 3)", 20, None);
+        check("", "cumulative_sum(sum(v))", 10, None);
+        check("RESAMPLE FOR 5m", "sum(v)", 16, None);
+        check("RESAMPLE FOR 5m", "moving_average(sum(v), 3)", 16, Some((15, 19)));
     }
 
     #[test]

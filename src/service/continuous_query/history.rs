@@ -1,0 +1,132 @@
+//! Determines how many earlier windows the result of a window depends on.
+//!
+//! `moving_average(sum(v), 3)` depends on two earlier windows. As in InfluxDB, a statement reads only one
+//! window before its time range, so it must start one window before the first result that it should produce:
+//!
+//! ```text
+//!                  late point
+//!                      v
+//!     ---+-----+-----+-----+-----+-----+---
+//!                    [ changed results )
+//!              [    statement range    )
+//!        [         windows read        )
+//! ```
+
+use tidemark_influxql::ast::{Call, Expr, SelectStatement, Source};
+
+/// A longer history is treated as unbounded. This limits the work that one late point causes.
+const WINDOWS_MAX: u64 = 1_000;
+
+/// A query's dependence on earlier windows. Every window is assumed to have a value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct History {
+    /// The number of earlier windows that a result depends on.
+    pub windows: u64,
+    /// The number of windows at the start of a statement's range that get no result.
+    pub warm_up: u64,
+}
+
+impl History {
+    /// Returns the history of a query whose windows are `interval` nanoseconds long. Returns `None` if no
+    /// statement over a bounded range is certain to reproduce its results.
+    pub fn of(select: &SelectStatement, interval: i64) -> Option<Self> {
+        let mut fields = Self::default();
+        for field in &select.fields {
+            fields = fields.max(Self::of_expr(&field.expr)?);
+        }
+        // In descending order, a result depends on later windows.
+        if fields.windows > 0 && !select.ascending() {
+            return None;
+        }
+        let mut sources = 0;
+        for source in &select.sources {
+            let Source::Subquery(inner) = source else { continue };
+            let inner_interval = inner.group_by_interval().ok()?.unwrap_or(interval);
+            // The outer query would aggregate the incomplete results of a warm-up.
+            let history = Self::of(inner, inner_interval).filter(|history| history.warm_up == 0)?;
+            let span_ns = history.windows.saturating_mul(inner_interval.unsigned_abs());
+            sources = span_ns.div_ceil(interval.unsigned_abs()).max(sources);
+        }
+        let windows = fields.windows.saturating_add(sources);
+        (windows <= WINDOWS_MAX).then_some(Self { windows, ..fields })
+    }
+
+    fn of_expr(expr: &Expr) -> Option<Self> {
+        match expr {
+            Expr::Call(call) => {
+                let mut inner = Self::default();
+                for argument in &call.args {
+                    inner = inner.max(Self::of_expr(argument)?);
+                }
+                let windows = earlier_values(call)?;
+                Some(Self {
+                    windows: inner.windows.saturating_add(windows),
+                    warm_up: inner.warm_up.saturating_add(windows.saturating_sub(1)),
+                })
+            }
+            Expr::Binary(binary) => Some(Self::of_expr(&binary.left)?.max(Self::of_expr(&binary.right)?)),
+            Expr::Paren(inner) => Self::of_expr(inner),
+            _ => Some(Self::default()),
+        }
+    }
+
+    fn max(self, other: Self) -> Self {
+        Self { windows: self.windows.max(other.windows), warm_up: self.warm_up.max(other.warm_up) }
+    }
+}
+
+/// Returns the number of earlier input values that a function's result depends on, or `None` if the result
+/// depends on where the statement's range starts.
+fn earlier_values(call: &Call) -> Option<u64> {
+    match call.name.as_str() {
+        "derivative" | "non_negative_derivative" | "difference" | "non_negative_difference" | "elapsed" => {
+            Some(1)
+        }
+        "moving_average" => match call.args.get(1)? {
+            Expr::Integer(size) => u64::try_from(*size).ok()?.checked_sub(1),
+            _ => None,
+        },
+        "cumulative_sum"
+        | "holt_winters"
+        | "holt_winters_with_fit"
+        | "exponential_moving_average"
+        | "double_exponential_moving_average"
+        | "triple_exponential_moving_average"
+        | "triple_exponential_derivative"
+        | "relative_strength_index"
+        | "kaufmans_efficiency_ratio"
+        | "kaufmans_adaptive_moving_average"
+        | "chande_momentum_oscillator" => None,
+        _ => Some(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_influxql::ast::Statement;
+    use tidemark_influxql::parse_statement;
+
+    use super::*;
+
+    /// `expected` holds the number of earlier windows and the warm-up.
+    fn check(fields: &str, source: &str, expected: Option<(u64, u64)>) {
+        let text = format!("SELECT {fields} FROM {source} GROUP BY time(1m)");
+        let Ok(Statement::Select(select)) = parse_statement(&text) else { panic!("failed to parse {text}") };
+        let history = History::of(&select, 60_000_000_000);
+        assert_eq!(history.map(|history| (history.windows, history.warm_up)), expected, "{text}");
+    }
+
+    #[test]
+    fn history_follows_functions_and_subqueries() {
+        check("count(distinct(v))", "m", Some((0, 0)));
+        check("abs(difference(sum(v))) * 2", "m", Some((1, 0)));
+        check("sum(v), moving_average(sum(v), 5)", "m", Some((4, 3)));
+        check("difference(moving_average(sum(v), 3))", "m", Some((3, 1)));
+        check("sum(d)", "(SELECT difference(sum(v)) AS d FROM m GROUP BY time(10s))", Some((1, 0)));
+        check("sum(d)", "(SELECT difference(sum(v)) AS d FROM m GROUP BY time(5m))", Some((5, 0)));
+        check("sum(a)", "(SELECT moving_average(v, 3) AS a FROM m)", None);
+        check("sum(v), cumulative_sum(sum(v))", "m", None);
+        check("exponential_moving_average(sum(v), 3)", "m", None);
+        check("moving_average(sum(v), 100000000)", "m", None);
+    }
+}
