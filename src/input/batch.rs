@@ -74,6 +74,8 @@ pub struct Batcher {
     pub settings: Settings,
     current: RefCell<Batch>,
     queue: flume::Sender<Batch>,
+    /// The number of flushed batches whose write has not finished.
+    unwritten: Rc<Cell<usize>>,
     rejects: RejectCollector,
     pub counters: Rc<BatchCounters>,
 }
@@ -92,12 +94,21 @@ impl Batcher {
         let (queue, receiver) = flume::bounded::<Batch>(settings.batch_pending.max(1));
         let counters = Rc::<BatchCounters>::default();
         let (current, rejects) = (RefCell::default(), writer.rejects.clone());
-        let batches = Rc::new(Self { settings, current, queue, rejects, counters: Rc::clone(&counters) });
+        let unwritten = Rc::<Cell<usize>>::default();
+        let batches = Rc::new(Self {
+            settings,
+            current,
+            queue,
+            unwritten: Rc::clone(&unwritten),
+            rejects,
+            counters: Rc::clone(&counters),
+        });
         let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batches));
         let settings = batches.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
             while let Ok(batch) = receiver.recv_async().await {
                 write(&settings, &writer, &task_runtime, &counters, batch).await;
+                unwritten.set(unwritten.get() - 1);
             }
         });
         let (task_runtime, timeout) = (runtime.clone(), batches.settings.batch_timeout);
@@ -130,12 +141,18 @@ impl Batcher {
         self.rejects.record_unparsable(&request, lines, || Senders::single("", from));
     }
 
-    /// Queues the current batch for writing, unless it is empty.
+    /// Queues the current batch for writing, unless it is empty. Canceling this loses the batch.
     pub async fn flush(&self) {
         let current = self.current.take();
         if !current.points.is_empty() {
+            self.unwritten.set(self.unwritten.get() + 1);
             let _ = self.queue.send_async(current).await;
         }
+    }
+
+    /// Returns true if no points are waiting to be written.
+    pub fn is_idle(&self) -> bool {
+        self.unwritten.get() == 0 && self.current.borrow().points.is_empty()
     }
 }
 

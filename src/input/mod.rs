@@ -6,5 +6,6 @@ pub mod collectd;
 pub mod graphite;
 pub mod login;
 pub mod opentsdb;
+pub mod shutdown;
 pub mod tcp;
 pub mod udp;

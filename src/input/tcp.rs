@@ -15,11 +15,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use futures_lite::AsyncWriteExt;
 use tidemark_line_protocol::{Precision, complete_line};
 use tidemark_net::socket::{BoxStream, Stream};
 use tidemark_runtime::Runtime;
 
+use super::shutdown::Shutdown;
 use super::{closing_error, login};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
@@ -52,6 +53,7 @@ pub struct Settings {
 pub struct TcpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
+    pub shutdown: Rc<Shutdown>,
     pub settings: Settings,
     /// Set if clients must authenticate.
     pub login: Option<login::Authenticator>,
@@ -132,13 +134,14 @@ impl LineBuffer {
 }
 
 impl<B: Backend> TcpInput<B> {
-    /// Serves a connection until it closes.
+    /// Serves a connection until it closes or the server shuts down.
     pub async fn serve(&self, mut stream: BoxStream) -> io::Result<ConnectionStats> {
         let mut stats = ConnectionStats::default();
         let mut buffer = LineBuffer::default();
         if let Some(authenticate) = &self.login {
             (buffer.user, buffer.bytes) = login::login(&mut stream, authenticate, &self.runtime).await?;
         }
+        let mut reader = self.shutdown.reader();
         let mut unacked_lines = 0;
         let mut chunk = vec![0; READ_BYTES];
         let mut batch_start_ms = self.runtime.monotonic_ms();
@@ -147,8 +150,8 @@ impl<B: Backend> TcpInput<B> {
                 Action::Read => {
                     let wait = self.time_until_flush(&buffer, batch_start_ms);
                     let read = match wait {
-                        Some(wait) => self.runtime.timeout(wait, stream.read(&mut chunk)).await,
-                        None => Some(stream.read(&mut chunk).await),
+                        Some(wait) => self.runtime.timeout(wait, reader.read(&mut stream, &mut chunk)).await,
+                        None => Some(reader.read(&mut stream, &mut chunk).await),
                     };
                     match read {
                         None => self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?,
@@ -342,6 +345,7 @@ mod tests {
             TcpInput {
                 writer: Rc::new(Writer::new(fake(0))),
                 runtime: simulation.runtime(),
+                shutdown: Shutdown::new(simulation.runtime()),
                 settings,
                 login: None,
             }

@@ -8,7 +8,6 @@
 //! overload. Rejected lines are recorded with their senders in [`crate::write::rejects`].
 
 use std::cell::Cell;
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
+use super::shutdown::{Reader, Shutdown};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its line count.
@@ -124,13 +124,15 @@ impl LineBatch {
 pub struct UdpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
+    pub shutdown: Rc<Shutdown>,
     pub settings: Settings,
     pub counters: Rc<UdpCounters>,
 }
 
 impl<B: Backend + 'static> UdpInput<B> {
-    /// Receives datagrams until `stop` completes, then waits for the queued batches to be written.
-    pub async fn run<S: DatagramSource>(self: Rc<Self>, source: S, stop: impl Future<Output = ()>) {
+    /// Receives datagrams until shutdown, then waits for all of them to be written.
+    pub async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
+        let mut reader = self.shutdown.reader();
         let (batches, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);
         let (done_tx, done_rx) = flume::bounded::<()>(1);
@@ -140,34 +142,46 @@ impl<B: Backend + 'static> UdpInput<B> {
             }
             drop(done_tx);
         });
-        futures_lite::future::or(self.receive(&source, &batches), stop).await;
+        let last = self.receive(&source, &mut reader, &batches).await;
+        if last.lines > 0 {
+            add(&self.counters.lines, last.lines as u64);
+            let _ = batches.send_async(last).await;
+        }
         drop(batches);
         let _ = done_rx.recv_async().await;
     }
 
-    async fn receive<S: DatagramSource>(&self, source: &S, batches: &flume::Sender<LineBatch>) {
+    /// Queues batches until shutdown. Returns the last, partly filled one.
+    async fn receive<S: DatagramSource>(
+        &self,
+        source: &S,
+        reader: &mut Reader<'_>,
+        batches: &flume::Sender<LineBatch>,
+    ) -> LineBatch {
         let mut datagrams = Datagrams::default();
         let mut current = LineBatch::default();
         let mut batch_start_ms = 0;
         let mut kernel_drops = 0u32;
         let pace = YieldBudget::new();
         loop {
+            let next = reader.next(source.receive_many(&mut datagrams));
             let received = if current.lines == 0 {
-                Some(source.receive_many(&mut datagrams).await)
+                Some(next.await)
             } else {
                 let waited =
                     Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(batch_start_ms));
                 let remaining = self.settings.batch_timeout.saturating_sub(waited);
-                self.runtime.timeout(remaining, source.receive_many(&mut datagrams)).await
+                self.runtime.timeout(remaining, next).await
             };
             match received {
                 None => self.flush(&mut current, batches),
-                Some(Err(error)) => {
+                Some(None) => return current,
+                Some(Some(Err(error))) => {
                     add(&self.counters.receive_errors, 1);
                     tracing::warn!(%error, "failed to receive a udp datagram");
                     self.runtime.sleep(ERROR_BACKOFF).await;
                 }
-                Some(Ok(_)) => {
+                Some(Some(Ok(_))) => {
                     if current.lines == 0 {
                         batch_start_ms = self.runtime.monotonic_ms();
                     }

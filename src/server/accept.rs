@@ -1,5 +1,4 @@
-//! Accepts HTTP connections and balances them across the cores. The other listeners share its stream setup
-//! and its shutdown signal.
+//! Accepts HTTP connections and balances them across the cores. The other listeners share its stream setup.
 
 use std::cell::Cell;
 use std::os::fd::OwnedFd;
@@ -27,19 +26,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// The shutdown signal for listeners. Dropping it also triggers it.
-pub struct Stop(flume::Sender<()>, flume::Receiver<()>);
+/// The shutdown signal for the HTTP listeners. Dropping it also triggers it.
+pub struct Stop(flume::Sender<()>);
 
 impl Stop {
-    /// Waits for shutdown.
-    pub fn wait(&self) -> impl Future<Output = ()> + use<> {
-        let stopped = self.1.clone();
-        async move {
-            let _ = stopped.recv_async().await;
-        }
-    }
-
-    /// Signals all listeners to stop accepting.
+    /// Signals the listeners to stop accepting.
     pub fn trigger(self) {
         drop(self.0);
     }
@@ -91,7 +82,7 @@ pub fn start_listening(
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });
-    Ok(Stop(stop, stopped))
+    Ok(Stop(stop))
 }
 
 /// Accepts and serves the HTTP connections of one core.

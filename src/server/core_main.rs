@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::future::zip;
 use tidemark_config::Config;
 use tidemark_engine::disk::uring::UringDisk;
 use tidemark_meta::MetaStore;
@@ -26,6 +27,7 @@ use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::{Handshaker, RpcAuth};
 use crate::cores::start::CoreSetup;
 use crate::http::{AccessLog, Http};
+use crate::input::shutdown::Shutdown;
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -130,7 +132,8 @@ impl CoreMain {
         let certificates = ActiveCertificates::new(self.certificates);
         let handed_over = core.connections.clone();
         let stop = accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;
-        inputs::start(&services, config, input_sockets, &certificates, &stop, &registry.listeners)?;
+        let input_shutdown = Shutdown::new(runtime.clone());
+        inputs::start(&services, config, input_sockets, &certificates, &input_shutdown, &registry.listeners)?;
         if cores.this() == 0 {
             start_node_tasks(&services, &registry, UringDisk::new(&self.data_dir), meta.clone());
         }
@@ -144,7 +147,7 @@ impl CoreMain {
         executor.tracker().cancel_all();
         connections.finish();
         node_server.finish();
-        drain(&runtime, connections).await;
+        zip(drain(&runtime, connections), drain_inputs(&runtime, &input_shutdown)).await;
         let _ = self.events.send(Event::Finished);
 
         let _ = self.commands.recv_async().await;
@@ -187,5 +190,12 @@ async fn drain(runtime: &Runtime, connections: &Connections) {
     };
     if runtime.timeout(DRAIN_TIMEOUT, finished).await.is_none() {
         tracing::warn!(open = connections.open_count(), "timed out waiting for connections to close");
+    }
+}
+
+/// Waits up to `DRAIN_TIMEOUT` for the listeners to write what they received.
+async fn drain_inputs(runtime: &Runtime, shutdown: &Shutdown) {
+    if runtime.timeout(DRAIN_TIMEOUT, shutdown.finish()).await.is_none() {
+        tracing::warn!("timed out waiting for listeners to write their last points; some may be lost");
     }
 }

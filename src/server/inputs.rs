@@ -16,7 +16,7 @@ use tidemark_net::socket::uring::{self, SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
-use super::accept::{ACCEPT_RETRY, Stop, open};
+use super::accept::{ACCEPT_RETRY, open};
 use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
 use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
@@ -26,6 +26,7 @@ use crate::input::collectd::auth_file::AuthFile;
 use crate::input::collectd::protection::{SecurityLevel, SecurityPolicy, Users};
 use crate::input::collectd::{self, TypesDb};
 use crate::input::graphite::template::Templates;
+use crate::input::shutdown::Shutdown;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
 
@@ -199,27 +200,27 @@ pub fn start(
     config: &Config,
     sockets: InputSockets,
     certificates: &ActiveCertificates,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
     for (position, socket) in sockets.tcp {
         let certificates = certificates.clone();
         let tls = move || certificates.tcp(position);
-        start_tcp(services, config, &config.tcp[position], socket, tls, stop)?;
+        start_tcp(services, config, &config.tcp[position], socket, tls, shutdown)?;
     }
     for (position, socket) in sockets.udp {
-        start_udp(services, config, &config.udp[position], socket, stop, listeners)?;
+        start_udp(services, config, &config.udp[position], socket, shutdown, listeners)?;
     }
     for (position, socket) in sockets.graphite {
-        start_graphite(services, &config.graphite[position], socket, stop, listeners)?;
+        start_graphite(services, &config.graphite[position], socket, shutdown, listeners)?;
     }
     for (position, socket) in sockets.opentsdb {
         let certificates = certificates.clone();
         let tls = move || certificates.opentsdb(position);
-        start_opentsdb(services, &config.opentsdb[position], socket, tls, stop, listeners)?;
+        start_opentsdb(services, &config.opentsdb[position], socket, tls, shutdown, listeners)?;
     }
     for (position, socket, settings) in sockets.collectd {
-        start_collectd(services, &config.collectd[position], socket, settings, stop, listeners);
+        start_collectd(services, &config.collectd[position], socket, settings, shutdown, listeners);
     }
     Ok(())
 }
@@ -230,7 +231,7 @@ fn start_tcp(
     section: &tidemark_config::Tcp,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
 ) -> Result<(), String> {
     let settings = tcp::Settings {
         database: section.database.clone(),
@@ -242,13 +243,14 @@ fn start_tcp(
         validate_keys: config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
+        shutdown: Rc::clone(shutdown),
         login: config.http.auth_enabled.then(|| login_check(services, &settings.database)),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
     });
     let counting = Rc::clone(services);
-    accept(services, socket, tls, stop, move |stream| {
+    accept(services, socket, tls, shutdown, move |stream| {
         let (input, services) = (Rc::clone(&input), Rc::clone(&counting));
         async move {
             let served = input.serve(stream).await?;
@@ -263,7 +265,7 @@ fn start_udp(
     config: &Config,
     section: &tidemark_config::Udp,
     socket: OwnedFd,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
     let settings = udp::Settings {
@@ -278,6 +280,7 @@ fn start_udp(
     };
     ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
+        shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
@@ -297,7 +300,7 @@ fn start_udp(
             ("datagramsDropped", counted.kernel_drops.get()),
         ],
     });
-    services.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket), stop.wait()));
+    services.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket)));
     Ok(())
 }
 
@@ -305,7 +308,7 @@ fn start_graphite(
     services: &Rc<Services>,
     section: &tidemark_config::Graphite,
     socket: OwnedFd,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
     let runtime = services.cores.runtime();
@@ -319,8 +322,9 @@ fn start_graphite(
         batch_timeout: section.batch_timeout.std(),
     };
     let input = Rc::new(graphite::GraphiteInput {
+        shutdown: Rc::clone(shutdown),
         templates: templates(section)?,
-        batches: Batcher::start(settings, Rc::clone(&services.writer), runtime),
+        batches: shutdown.register(Batcher::start(settings, Rc::clone(&services.writer), runtime)),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
@@ -344,15 +348,14 @@ fn start_graphite(
             services,
             socket,
             || None,
-            stop,
+            shutdown,
             move |stream| {
                 let input = Rc::clone(&input);
                 async move { input.serve(stream).await }
             },
         );
     }
-    let stop = stop.wait();
-    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket), stop).await });
+    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket)).await });
     Ok(())
 }
 
@@ -361,7 +364,7 @@ fn start_opentsdb(
     section: &tidemark_config::OpenTsdb,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
 ) -> Result<(), String> {
     ensure_database(services, &section.database);
@@ -374,9 +377,14 @@ fn start_opentsdb(
         batch_timeout: section.batch_timeout.std(),
     };
     let input = Rc::new(opentsdb::OpenTsdbInput {
+        shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
-        batches: Batcher::start(settings, Rc::clone(&services.writer), services.cores.runtime()),
+        batches: shutdown.register(Batcher::start(
+            settings,
+            Rc::clone(&services.writer),
+            services.cores.runtime(),
+        )),
         connections: services.connections.clone(),
         body_pool: services.bodies.clone(),
         log_errors: section.log_point_errors,
@@ -403,7 +411,7 @@ fn start_opentsdb(
         values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "opentsdb", tags: vec![("bind", bind.clone())], values }
     });
-    accept(services, socket, tls, stop, move |stream| {
+    accept(services, socket, tls, shutdown, move |stream| {
         let input = Rc::clone(&input);
         async move { input.serve(stream).await }
     })
@@ -414,7 +422,7 @@ fn start_collectd(
     section: &tidemark_config::Collectd,
     socket: OwnedFd,
     settings: collectd::Settings,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
 ) {
     let runtime = services.cores.runtime();
@@ -428,9 +436,10 @@ fn start_collectd(
         batch_timeout: section.batch_timeout.std(),
     };
     let input = Rc::new(collectd::CollectdInput {
+        shutdown: Rc::clone(shutdown),
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batches: Batcher::start(batching, Rc::clone(&services.writer), runtime),
+        batches: shutdown.register(Batcher::start(batching, Rc::clone(&services.writer), runtime)),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
         logged_types: RefCell::default(),
@@ -448,8 +457,7 @@ fn start_collectd(
         values.extend(batch_stats(&counted.batches.counters));
         TaggedStats { name: "collectd", tags: vec![("bind", bind.clone())], values }
     });
-    let stop = stop.wait();
-    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket), stop).await });
+    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket)).await });
 }
 
 fn batch_stats(counters: &BatchCounters) -> [(&'static str, u64); 3] {
@@ -506,7 +514,7 @@ fn accept<F>(
     services: &Rc<Services>,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
-    stop: &Stop,
+    shutdown: &Rc<Shutdown>,
     serve: impl Fn(BoxStream) -> F + 'static,
 ) -> Result<(), String>
 where
@@ -515,10 +523,11 @@ where
     let listener = SocketListener::tcp(socket)
         .map_err(|error| format!("failed to listen for input connections: {error}"))?;
     let runtime = services.cores.runtime().clone();
-    let (task_runtime, serve) = (runtime.clone(), Rc::new(serve));
+    let (task_runtime, serve, shutdown) = (runtime.clone(), Rc::new(serve), Rc::clone(shutdown));
     let accepting = async move {
-        loop {
-            let accepted = match listener.accept().await {
+        let mut reader = shutdown.reader();
+        while let Some(accepted) = reader.next(listener.accept()).await {
+            let accepted = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
@@ -538,6 +547,6 @@ where
             });
         }
     };
-    runtime.spawn(Priority::Ingest, futures_lite::future::or(accepting, stop.wait()));
+    runtime.spawn(Priority::Ingest, accepting);
     Ok(())
 }

@@ -231,3 +231,47 @@ fn concatenated_files_with_byte_order_marks_lose_no_line() {
     send(opentsdb, "\u{feff}put m 1500000000 1\n\u{feff}put m 1500000001 1\n");
     client.query_until("db", "SELECT count(value) FROM m", "[[0,6]]");
 }
+
+#[test]
+fn graceful_shutdown_writes_what_every_listener_received() {
+    // A collectd packet with a load of 1.5 for host h.
+    let load = decode_hex(
+        "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164\
+         000006000f000101000000000000f83f",
+    );
+    // The streams stay open and end in an incomplete line, which must not be stored.
+    let listeners: [(&str, &str, bool, &[u8]); 6] = [
+        ("tcp", "", true, b"m v=1.5 1\nm v=2 2"),
+        ("udp", "", false, b"m v=1.5 1"),
+        ("graphite", "", true, b"m 1.5 1500000000\nm 2 15"),
+        ("graphite", "protocol = \"udp\"", false, b"m 1.5 1500000000"),
+        ("opentsdb", "", true, b"put m 1500000000 1.5\nput m 1500000001 2"),
+        ("collectd", "typesdb = \"/dev/null\"", false, &load),
+    ];
+    let ports = listeners.map(|_| free_port());
+    let sections = listeners.iter().zip(ports).map(|((section, keys, ..), port)| {
+        format!(
+            "[[{section}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"d{port}\"\n\
+             batch-timeout = \"1h\"\n{keys}\n"
+        )
+    });
+    let mut node = Node::start(&sections.collect::<String>());
+    for port in ports {
+        node.client().query("", &format!("CREATE DATABASE d{port}"));
+    }
+    let (socket, mut streams) = (UdpSocket::bind("127.0.0.1:0").expect("bound"), Vec::new());
+    for ((_, _, is_stream, bytes), port) in listeners.into_iter().zip(ports) {
+        if is_stream {
+            let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+            stream.write_all(bytes).expect("sent");
+            streams.push(stream);
+        } else {
+            socket.send_to(bytes, ("127.0.0.1", port)).expect("sent");
+        }
+    }
+    node.stop();
+    assert!(!node.log().contains("timed out"), "{}", node.log());
+    node.restart();
+    let stored = ports.map(|port| node.client().query(&format!("d{port}"), "SELECT * FROM /.*/"));
+    assert!(stored.iter().all(|rows| rows.contains(",1.5]]") && !rows.contains("],[")), "{stored:#?}");
+}

@@ -17,7 +17,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,6 +29,7 @@ use tidemark_runtime::Runtime;
 use self::auth_file::AuthFile;
 use self::protection::{SecurityLevel, SecurityPolicy};
 use super::batch::{Batcher, add};
+use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
 
 pub mod auth_file;
@@ -101,35 +101,32 @@ pub struct CollectdInput {
     pub auth_file: AuthFile,
     pub batches: Rc<Batcher>,
     pub runtime: Runtime,
+    pub shutdown: Rc<Shutdown>,
     pub counters: CollectdCounters,
     /// Types already logged as missing from `types.db`.
     pub logged_types: RefCell<Vec<Vec<u8>>>,
 }
 
 impl CollectdInput {
-    /// Receives datagrams until `stop` completes.
-    pub async fn receive<S: DatagramSource>(&self, source: S, stop: impl Future<Output = ()>) {
-        let receiving = async {
-            let mut datagrams = Datagrams::default();
-            loop {
-                match source.receive_many(&mut datagrams).await {
-                    Ok(_) => {
-                        for (from, datagram) in datagrams.iter() {
-                            self.handle_datagram(from, datagram).await;
-                            // Yield, because the largest datagrams take almost a millisecond to process.
-                            futures_lite::future::yield_now().await;
-                        }
-                    }
-                    Err(error) => {
-                        add(&self.counters.receive_errors, 1);
-                        tracing::warn!(%error, "failed to receive a collectd datagram");
-                        self.runtime.sleep(ERROR_BACKOFF).await;
+    /// Receives datagrams until shutdown.
+    pub async fn receive<S: DatagramSource>(&self, source: S) {
+        let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
+        while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
+            match received {
+                Ok(_) => {
+                    for (from, datagram) in datagrams.iter() {
+                        self.handle_datagram(from, datagram).await;
+                        // Yield, because the largest datagrams take almost a millisecond to process.
+                        futures_lite::future::yield_now().await;
                     }
                 }
+                Err(error) => {
+                    add(&self.counters.receive_errors, 1);
+                    tracing::warn!(%error, "failed to receive a collectd datagram");
+                    self.runtime.sleep(ERROR_BACKOFF).await;
+                }
             }
-        };
-        futures_lite::future::or(receiving, stop).await;
-        self.batches.flush().await;
+        }
     }
 
     async fn handle_datagram(&self, from: Peer, datagram: &[u8]) {

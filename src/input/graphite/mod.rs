@@ -7,12 +7,10 @@
 pub mod template;
 
 use std::cell::Cell;
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::AsyncReadExt;
 use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value};
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
 use tidemark_net::socket::udp::Datagrams;
@@ -20,6 +18,7 @@ use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::{Batcher, add};
+use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
 use crate::write::rejects::classify::RejectedLine;
 use template::{ParsedPath, Templates};
@@ -49,6 +48,7 @@ pub struct GraphiteInput {
     pub templates: Templates,
     pub batches: Rc<Batcher>,
     pub runtime: Runtime,
+    pub shutdown: Rc<Shutdown>,
     pub counters: GraphiteCounters,
 }
 
@@ -63,7 +63,7 @@ enum ParsedLine {
 }
 
 impl GraphiteInput {
-    /// Serves a connection until it closes.
+    /// Serves a connection until it closes or the server shuts down.
     pub async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
         add(&self.counters.connections_open_now, 1);
@@ -74,9 +74,9 @@ impl GraphiteInput {
 
     async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
         let (from, mut bytes) = (stream.peer(), Vec::new());
-        let mut chunk = vec![0; READ_BYTES];
+        let (mut reader, mut chunk) = (self.shutdown.reader(), vec![0; READ_BYTES]);
         loop {
-            let count = stream.read(&mut chunk).await?;
+            let count = reader.read(stream, &mut chunk).await?;
             if count == 0 {
                 self.handle_lines(from, &bytes).await;
                 return Ok(());
@@ -91,26 +91,22 @@ impl GraphiteInput {
         }
     }
 
-    /// Receives datagrams until `stop` completes.
-    pub async fn receive<S: DatagramSource>(&self, source: S, stop: impl Future<Output = ()>) {
-        let receiving = async {
-            let mut datagrams = Datagrams::default();
-            loop {
-                match source.receive_many(&mut datagrams).await {
-                    Ok(_) => {
-                        for (from, datagram) in datagrams.iter() {
-                            self.handle_lines(from, datagram).await;
-                        }
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to receive a graphite datagram");
-                        self.runtime.sleep(ERROR_BACKOFF).await;
+    /// Receives datagrams until shutdown.
+    pub async fn receive<S: DatagramSource>(&self, source: S) {
+        let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
+        while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
+            match received {
+                Ok(_) => {
+                    for (from, datagram) in datagrams.iter() {
+                        self.handle_lines(from, datagram).await;
                     }
                 }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to receive a graphite datagram");
+                    self.runtime.sleep(ERROR_BACKOFF).await;
+                }
             }
-        };
-        futures_lite::future::or(receiving, stop).await;
-        self.batches.flush().await;
+        }
     }
 
     async fn handle_lines(&self, from: Peer, bytes: &[u8]) {

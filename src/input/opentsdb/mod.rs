@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::{fmt, io};
 
-use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use futures_lite::AsyncWriteExt;
 use http::{Method, Request, Response, StatusCode};
 use tidemark_engine::model::Value;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
@@ -22,6 +22,7 @@ use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::{Batcher, add};
+use super::shutdown::{Reader, Shutdown};
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 
@@ -51,6 +52,7 @@ pub struct OpenTsdbCounters {
 pub struct OpenTsdbInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
+    pub shutdown: Rc<Shutdown>,
     pub batches: Rc<Batcher>,
     pub connections: Connections,
     pub body_pool: Pool,
@@ -87,12 +89,14 @@ impl fmt::Display for PutError {
 }
 
 impl<B: Backend + 'static> OpenTsdbInput<B> {
-    /// Serves a connection until it closes.
+    /// Serves a connection until it closes or the server shuts down.
     pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
-        let mut prefix = vec![0; READ_BYTES];
-        let count = stream.read(&mut prefix).await?;
+        let (mut reader, mut prefix) = (self.shutdown.reader(), vec![0; READ_BYTES]);
+        let count = reader.read(&mut stream, &mut prefix).await?;
         prefix.truncate(count);
         if is_http(&prefix) {
+            // HTTP connections are drained with those of the main API.
+            drop(reader);
             add(&self.counters.http_connections, 1);
             let stream: BoxStream = Box::new(Peeked::new(prefix, stream));
             let result = self.connections.serve(stream, |peer, request| {
@@ -104,12 +108,17 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         add(&self.counters.telnet_connections, 1);
         let open = &self.counters.telnet_connections_open_now;
         open.set(open.get() + 1);
-        let result = self.serve_telnet(&mut stream, prefix).await;
+        let result = self.serve_telnet(&mut stream, &mut reader, prefix).await;
         open.set(open.get() - 1);
         result
     }
 
-    async fn serve_telnet(&self, stream: &mut BoxStream, mut bytes: Vec<u8>) -> io::Result<()> {
+    async fn serve_telnet(
+        &self,
+        stream: &mut BoxStream,
+        reader: &mut Reader<'_>,
+        mut bytes: Vec<u8>,
+    ) -> io::Result<()> {
         let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
         loop {
             while let Some(end) = memchr::memchr(b'\n', &bytes) {
@@ -123,7 +132,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                 add(&self.counters.telnet_read_errors, 1);
                 return Err(io::Error::other("opentsdb line exceeds the maximum length"));
             }
-            let count = stream.read(&mut chunk).await?;
+            let count = reader.read(stream, &mut chunk).await?;
             if count == 0 {
                 self.handle_line(from, &bytes).await;
                 return Ok(());
