@@ -3,12 +3,17 @@
 //! Nodes can have pools of different sizes, so the sender learns a limit only from a rejection. It then
 //! halves the list of batches, and after that the rows of a batch, until each part fits or is a single row.
 //!
-//! The parts of a batch keep its version, and among equal versions the last to arrive wins. They are
-//! therefore sent one at a time, in row order, and none is sent after a part that must be retried.
+//! The parts of a batch keep its version, so a replica that has stored one row for a series and time would
+//! ignore a repair that brings a later row of the same batch. Such rows are therefore merged before the batch
+//! is split: a replica stores each point in its final form or not at all. Parts are sent one at a time, and
+//! none is sent after a part that must be retried.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use tidemark_engine::model::{Batch, BatchBuilder};
+use hashbrown::HashMap;
+use tidemark_engine::model::batch::{RowRef, value_length};
+use tidemark_engine::model::{Batch, BatchBuilder, FieldType};
 
 /// A replica's response for one batch.
 pub trait Response {
@@ -23,9 +28,8 @@ pub type Part<'a> = (usize, Cow<'a, Batch>);
 
 /// Sends `batches` in one request, or in as many as the replica needs. `send` returns one response per part.
 ///
-/// Returns one response per batch. "Too large" means that all rows are stored except those that can never be.
-/// After any other failure, or an error from `send`, some rows may be stored and the whole batch must be
-/// resent.
+/// Returns one response per batch. "Too large" means that all points are stored except those that never fit.
+/// After any other failure, or an error from `send`, some may be stored and the whole batch must be resent.
 pub async fn send_in_parts<'a, R: Response, E>(
     batches: impl Iterator<Item = &'a Batch>,
     send: impl AsyncFn(&[Part<'a>]) -> Result<Vec<R>, E>,
@@ -45,7 +49,9 @@ pub async fn send_in_parts<'a, R: Response, E>(
             if response.is_too_large() && !is_alone {
                 rejected.push((at, batch));
             } else if response.is_too_large() && batch.row_count() > 1 {
-                requests.extend(halves(&batch).into_iter().rev().map(|half| vec![(at, Cow::Owned(half))]));
+                let merged = matches!(batch, Cow::Borrowed(_)).then(|| merge_duplicates(&batch)).flatten();
+                let halves = halves(merged.as_ref().unwrap_or(&batch));
+                requests.extend(halves.into_iter().rev().map(|half| vec![(at, Cow::Owned(half))]));
             } else if responses[at].is_none() || !response.is_stored() {
                 responses[at] = Some(response);
             }
@@ -58,12 +64,61 @@ pub async fn send_in_parts<'a, R: Response, E>(
     Ok(responses.into_iter().map(|response| response.expect("BUG: a batch without a response")).collect())
 }
 
+/// Returns an equivalent batch with one row per series and time, or `None` if that is already the case.
+fn merge_duplicates(batch: &Batch) -> Option<Batch> {
+    let (keys, mut builder) = (batch.series().decode_all(), BatchBuilder::new());
+    // The series table may list a key more than once.
+    let mut by_key = HashMap::new();
+    let series: Vec<u32> = (0..batch.series_count() as u32)
+        .map(|at| keys.get(at))
+        .map(|(hash, key)| *by_key.entry(key).or_insert_with(|| builder.add_series(hash, key)))
+        .collect();
+    let point_of = |row: &RowRef<'_>| (series[row.series as usize], row.timestamp);
+    let mut rows: Vec<_> = batch.rows().collect();
+    // The sort is stable, so the rows of a point stay in order.
+    rows.sort_by_key(point_of);
+    if rows.windows(2).all(|pair| point_of(&pair[0]) != point_of(&pair[1])) {
+        return None;
+    }
+    let mut shapes = HashMap::new();
+    for rows in rows.chunk_by(|a, b| point_of(a) == point_of(b)) {
+        let ((series, timestamp), measurement) =
+            (point_of(&rows[0]), batch.shape(rows[0].shape).measurement());
+        // A point with more fields than a shape can hold needs several rows, which share no field.
+        for fields in last_values(batch, rows).chunks(u16::MAX.into()) {
+            let (names, values): (Vec<_>, Vec<_>) = fields.iter().copied().unzip();
+            let shape = *shapes
+                .entry((measurement, names.clone()))
+                .or_insert_with(|| builder.add_shape(measurement, names.into_iter()));
+            builder.add_row(series, shape, timestamp, &values.concat());
+        }
+    }
+    Some(finish_like(batch, builder))
+}
+
+/// A field's type and name.
+type Field<'a> = (FieldType, &'a [u8]);
+
+/// Returns each field of `rows` with its last value, encoded.
+fn last_values<'a>(batch: &'a Batch, rows: &[RowRef<'a>]) -> Vec<(Field<'a>, &'a [u8])> {
+    let mut last = BTreeMap::new();
+    for row in rows {
+        let mut rest = row.values;
+        for (field_type, name) in batch.shape(row.shape).fields() {
+            let length = value_length(rest, field_type).expect("BUG: a validated row is malformed");
+            last.insert((field_type, name), &rest[..length]);
+            rest = &rest[length..];
+        }
+    }
+    last.into_iter().collect()
+}
+
 /// Returns the first and the second half of a batch's rows, each with only the series and shapes that it
-/// uses.
-fn halves(batch: &Batch) -> [Batch; 2] {
+/// uses. An empty half is omitted.
+fn halves(batch: &Batch) -> Vec<Batch> {
     let (keys, mut rows) = (batch.series().decode_all(), batch.rows());
-    let (clock, node) = batch.version();
-    [batch.row_count() / 2, batch.row_count().div_ceil(2)].map(|count| {
+    let counts = [batch.row_count() / 2, batch.row_count().div_ceil(2)];
+    let half = |count| {
         let mut builder = BatchBuilder::new();
         let (mut series, mut shapes) = (vec![None; batch.series_count()], vec![None; batch.shape_count()]);
         for row in rows.by_ref().take(count) {
@@ -78,12 +133,19 @@ fn halves(batch: &Batch) -> [Batch; 2] {
             });
             builder.add_row(series, shape, row.timestamp, row.values);
         }
-        let mut half = builder.finish(clock, node);
-        if batch.is_checked() {
-            half.set_checked();
-        }
-        half
-    })
+        finish_like(batch, builder)
+    };
+    counts.into_iter().filter(|count| *count > 0).map(half).collect()
+}
+
+/// Finishes a batch with the version and flags of `original`.
+fn finish_like(original: &Batch, mut builder: BatchBuilder) -> Batch {
+    let (clock, node) = original.version();
+    let mut batch = builder.finish(clock, node);
+    if original.is_checked() {
+        batch.set_checked();
+    }
+    batch
 }
 
 #[cfg(test)]
@@ -91,7 +153,7 @@ mod tests {
     use std::cell::RefCell;
 
     use futures_lite::future::block_on;
-    use tidemark_engine::model::{FieldType, SeriesKey};
+    use tidemark_engine::model::SeriesKey;
 
     use super::super::remote_write::ReplicaWriteResult;
     use super::*;
@@ -145,5 +207,8 @@ mod tests {
         check(&[&[4, 5, 6, 7, 3]], &[&[4, 5], &[6], &[7, 3]], &[stored()]);
         check(&[&[1, 11, 2], &[3]], &[&[1], &[2], &[3]], &[too_large(), stored()]);
         check(&[&[11, BUSY, 9, 8], &[3]], &[&[3]], &[busy(), stored()]);
+        // Rows with equal timestamps are merged.
+        check(&[&[6, 6]], &[&[6]], &[stored()]);
+        check(&[&[6, 11, 5, 6]], &[&[5], &[6]], &[too_large()]);
     }
 }
