@@ -148,9 +148,7 @@ fn oversized_line_gets_413_unless_consistency_is_met() {
         assert_eq!(reply.status, 413, "{}", reply.body);
         assert_eq!(large.client().write("db=db&consistency=one", &wide_line(fields, 2)).status, 204);
         wait_until("the hints are dropped", || hint_statistic(&large, "writeDropped") == Some(2));
-        wait_until("the replica has fetched the lines", || {
-            small.log().contains("has what another owner had")
-        });
+        wait_until("the replica has fetched the lines", || small.log().contains("fetched missing writes"));
         small.client().query_until("db", "SELECT count(s) FROM m", "[0,3]");
     }
 }
@@ -166,4 +164,45 @@ fn oversized_hint_does_not_block_later_hints() {
     wait_until("the queue is empty", || hint_statistic(&large, "queueBytes") == Some(0));
     assert_eq!(hint_statistic(&large, "writeDropped"), Some(1));
     small.client().query_until("db", "SELECT count(s) FROM m", "[0,3]");
+}
+
+#[test]
+fn oversized_hint_is_kept_until_its_only_replica_has_more_memory() {
+    let (large, mut small) = start_unequal(SMALL_WRITE_POOL);
+    let client = large.client();
+    client.query("", "CREATE DATABASE single WITH REPLICATION 1");
+    // Each node owns some of these series.
+    let line = |host, time| wide_line(30, time).replacen("m ", &format!("m,host={host} "), 1);
+    for host in 0..6 {
+        let reply = client.write("db=single&consistency=all", &line(host, 0).replace("xx", ""));
+        assert_eq!(reply.status, 204, "{}", reply.body);
+    }
+    small.stop();
+    for host in 0..6 {
+        wait_until("the line is accepted", || {
+            client.write("db=single&consistency=any", &line(host, 1)).status == 204
+        });
+    }
+    small.restart();
+    wait_until("the error is logged", || large.log().contains("raise [engine] memory"));
+    assert_eq!(hint_statistic(&large, "writeDropped"), Some(0));
+    small.stop();
+    small.configuration = "[engine]\ncores = 1\n".to_owned();
+    small.restart();
+    client.query_until("single", "SELECT count(s) FROM m", "[0,12]");
+    wait_until("the queues are empty", || hint_statistic(&large, "queueBytes") == Some(0));
+}
+
+#[test]
+fn replicas_agree_on_a_point_with_a_small_and_an_oversized_line() {
+    let (mut large, small) = start_unequal(SMALL_WRITE_POOL);
+    let wide = |time| wide_line(30, time).replacen("m ", "m v=2,", 1);
+    let overwritten: String =
+        (0..30).map(|v| wide_line(1, 3).replacen("m ", &format!("m v={v},"), 1)).collect();
+    let body = format!("m v=1,w=1 1\n{}{}m v=3,w=3 2\nm w=4 3\n{overwritten}", wide(1), wide(2));
+    assert_eq!(large.client().write("db=db&consistency=one", &body).status, 204);
+    wait_until("the replica has fetched the lines", || small.log().contains("fetched missing writes"));
+    large.stop();
+    small.client().query_until("db", "SELECT v, w FROM m", "[[1,2,1],[2,3,3],[3,29,4]]");
+    small.client().query_until("db", "SELECT count(s29) FROM m", "[0,2]");
 }

@@ -14,10 +14,8 @@
 //! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted. The missing writes are
 //!    recorded as [`gaps`], which the target fetches from other replicas. Gaps also cover corrupt queues and
 //!    hints that could not be written.
-//! 6. An RPC that is too large for the target is [split](super::replication::split). A row that can never fit
-//!    is dropped as in step 5.
-//!
-//! This module must not know how writes are coordinated. The write path uses it through [`Hints`].
+//! 6. An RPC that is too large for the target is [split](super::replication::split). A hint with a point that
+//!    still does not fit becomes a gap if another replica stores it. Otherwise it is kept: see [`replay`].
 
 pub mod gaps;
 mod queue;
@@ -46,7 +44,7 @@ use super::replication::gap::{Gap, GapRecorder};
 use super::replication::remote_write::ReplicaService;
 use crate::cores::{Cores, GapClocks, TaggedStats};
 use gaps::GapStore;
-use queue::Queue;
+use queue::{OVERSIZED_BASE, Queue};
 
 /// Writers wait while this many bytes are being appended to queues.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
@@ -248,7 +246,9 @@ impl<D: Disk> HintQueues<D> {
     /// only in this queue, so the newest hints are also queued for all other owners.
     async fn recover_queue(&self, node: NodeId, number: u64) -> Result<bool> {
         let queue = self.queue(node, number).await?;
-        let Some(((first, last), since)) = queue.recovered_tail else { return Ok(queue.was_intact) };
+        // Oversized hints are sent to the other owners at every retry. Copies would multiply at each restart.
+        let tail = queue.recovered_tail.filter(|_| !queue.is_oversized());
+        let Some(((first, last), since)) = tail else { return Ok(queue.was_intact) };
         let mut records = queue.read((first, last)).await?;
         while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
             let (meta, mut by_owner) = (self.0.context.view.current(), BTreeMap::<_, Vec<_>>::new());
@@ -272,7 +272,7 @@ impl<D: Disk> HintQueues<D> {
 
     /// Returns true if this core is responsible for queues with this number.
     fn is_assigned(&self, number: u64) -> bool {
-        number % self.0.context.core.1 as u64 == self.0.context.core.0 as u64
+        number % OVERSIZED_BASE % self.0.context.core.1 as u64 == self.0.context.core.0 as u64
     }
 
     /// Returns a queue, opening or creating it if necessary.
@@ -289,9 +289,7 @@ impl<D: Disk> HintQueues<D> {
         Ok(queue)
     }
 
-    async fn append(&self, node: NodeId, record: Record) -> Result<()> {
-        let inner = &*self.0;
-        let number = inner.context.core.0 as u64;
+    async fn append(&self, node: NodeId, number: u64, record: Record) -> Result<()> {
         let queue = self.queue(node, number).await?;
         queue.append(record).await?;
         self.enforce_size_limit().await
@@ -367,7 +365,7 @@ impl<D: Disk> Hints for HintQueues<D> {
         let (record, queues) = (encode_record(entries), self.clone());
         Box::pin(async move {
             let _pending = PendingAppend::new(&queues.0, record.body_len() as u64);
-            queues.append(node, record).await
+            queues.append(node, queues.0.context.core.0 as u64, record).await
         })
     }
 

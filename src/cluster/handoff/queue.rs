@@ -18,6 +18,10 @@ use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 /// The parent directory of all queues.
 pub const DIR: &str = "hints";
 
+/// A core's queue of oversized hints has this number plus the core's index. Older releases replay it
+/// as the queue of a former core.
+pub const OVERSIZED_BASE: u64 = 1_000_000;
+
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
 const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
 
@@ -181,6 +185,10 @@ impl<D: Disk> Queue<D> {
         })
     }
 
+    pub fn is_oversized(&self) -> bool {
+        self.number >= OVERSIZED_BASE
+    }
+
     /// Appends a record, which is durable when this returns.
     pub async fn append(&self, record: Record) -> Result<()> {
         let group = Rc::clone(&self.pending_group.borrow());
@@ -277,12 +285,21 @@ impl<D: Disk> Queue<D> {
             oldest.writes.count
         };
         add(&self.counts.dropped, dropped);
-        tracing::warn!(
-            node = %self.node,
-            writes = dropped,
-            reason = reason,
-            "dropped hints; the node will fetch these writes from other replicas"
-        );
+        if self.is_oversized() {
+            tracing::error!(
+                node = %self.node,
+                writes = dropped,
+                reason = reason,
+                "data loss: dropped hints that were too large for the node and confirmed by no replica"
+            );
+        } else {
+            tracing::warn!(
+                node = %self.node,
+                writes = dropped,
+                reason = reason,
+                "dropped hints; the node will fetch these writes from other replicas"
+            );
+        }
         self.release().await
     }
 

@@ -1,18 +1,24 @@
 //! Replays a hint queue to its target node.
+//!
+//! A hint with a point too large for its target may be the only copy of an acknowledged write. Unless another
+//! replica stores it, it is written once to a separate queue, where it blocks no other hints, and is retried
+//! in place. That queue is subject to `max-size` and `max-age`. Like any other, it holds back the watermark,
+//! without which a late delivery would be ignored as a duplicate.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
-use tidemark_engine::wal::{Entry, decode_entries};
+use tidemark_engine::wal::{Entry, decode_entries, encode_record};
 use tidemark_runtime::retention_clock::retention_time;
 
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
 use super::super::{NodeState, RpcError, RpcMethod};
-use super::queue::{Queue, add, gaps_of};
+use super::queue::{OVERSIZED_BASE, Queue, add, gaps_of};
 use super::{HintQueues, Hints};
 
 /// Interval between checks of the target's reachability.
@@ -21,6 +27,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replay backs off after this many consecutive RPCs are rejected entirely. Otherwise a target with a full
 /// disk would cause the queue to be rewritten continuously.
 const REJECTIONS_MAX: u32 = 3;
+
+/// The longest backoff for oversized hints. A retry resends all of them and is unlikely to succeed before the
+/// target restarts, which ends the backoff anyway.
+const OVERSIZED_RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// The oversized hints that are delivered but still on disk behind one that is not, each as its record's
+/// sequence number and its position in that record.
+type Delivered = BTreeSet<(u64, usize)>;
 
 /// The outcome of a replay RPC.
 enum ReplayOutcome {
@@ -43,10 +57,21 @@ impl Hint {
     }
 }
 
+/// The hints that must be kept after an attempt to deliver them.
+struct Undelivered<'a> {
+    /// The number of hints that were sent to the target.
+    sent: usize,
+    rejected: Vec<Entry<'a>>,
+    /// Hints that are too large for the target, and that no other replica has confirmed.
+    too_large: Vec<&'a Hint>,
+}
+
 /// Replays a queue until it is closed or removed.
 pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.context.runtime.clone());
     let mut backoff = limits.retry;
+    let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_max };
+    let mut delivered = Delivered::new();
     let mut next_purge_ns = 0;
     // Wait for recovery, which may need to copy hints to other queues before replay removes them.
     queues.0.recovered.until(|| queues.0.unrecovered.get() == 0).await;
@@ -76,7 +101,10 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         }
         queues.0.active_replays.set(queues.0.active_replays.get() + 1);
         let dropped = queue.counts.dropped.get();
-        let outcome = queues.send(&queue).await;
+        let outcome = match queue.is_oversized() {
+            true => queues.retry_oversized(&queue, &mut delivered).await,
+            false => queues.send(&queue).await,
+        };
         queues.0.active_replays.set(queues.0.active_replays.get() - 1);
         match outcome {
             Ok(ReplayOutcome::Accepted) => backoff = limits.retry,
@@ -85,14 +113,19 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             Ok(ReplayOutcome::NoResponse) => runtime.sleep(limits.retry).await,
             Ok(ReplayOutcome::Rejected) => {
                 // End the backoff early if the node goes down, because a restart has probably fixed the
-                // cause.
+                // cause, or if it is removed.
                 let went_down = async {
-                    while !queues.is_unreachable_member(queue.node) {
+                    let was_member = queues.is_member(queue.node);
+                    while !queues.is_unreachable_member(queue.node)
+                        && queues.is_member(queue.node) == was_member
+                    {
                         runtime.sleep(POLL_INTERVAL).await;
                     }
                 };
-                runtime.timeout(backoff, went_down).await;
-                backoff = (2 * backoff).min(limits.retry_max);
+                backoff = match runtime.timeout(backoff, went_down).await {
+                    Some(()) => limits.retry,
+                    None => (2 * backoff).min(backoff_max),
+                };
             }
             // The segment was dropped for the size limit while it was being read.
             Err(_) if queue.counts.dropped.get() > dropped => {}
@@ -112,13 +145,16 @@ impl<D: Disk> HintQueues<D> {
     fn is_unreachable_member(&self, node: NodeId) -> bool {
         node != self.0.context.nodes.local_id()
             && self.0.context.nodes.state(node) == NodeState::Unreachable
-            && self.0.context.view.current().node(node).is_some()
+            && self.is_member(node)
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        self.0.context.view.current().node(node).is_some()
     }
 
     /// Returns true if the queue gets no new hints, because its core or target node no longer exists.
     fn is_orphaned(&self, queue: &Queue<D>) -> bool {
-        queue.number != self.0.context.core.0 as u64
-            || self.0.context.view.current().node(queue.node).is_none()
+        queue.number % OVERSIZED_BASE != self.0.context.core.0 as u64 || !self.is_member(queue.node)
     }
 
     async fn remove(&self, queue: &Queue<D>) {
@@ -160,8 +196,30 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
-    /// Replays one group of hints. Rejected hints move to the end of the queue.
+    /// Replays one group of hints. Rejected hints move to the end of the queue, and oversized ones to their
+    /// own queue.
     async fn send_hints(&self, queue: &Queue<D>, hints: Vec<Hint>, bytes: u64) -> Result<ReplayOutcome> {
+        let Some(left) = self.deliver(queue, &hints, bytes).await? else {
+            return Ok(ReplayOutcome::NoResponse);
+        };
+        for hint in left.too_large {
+            self.set_aside(queue, hint).await?;
+        }
+        if left.rejected.is_empty() {
+            return Ok(ReplayOutcome::Accepted);
+        }
+        self.enqueue(queue.node, &left.rejected).await?;
+        Ok(if left.rejected.len() == left.sent { ReplayOutcome::Rejected } else { ReplayOutcome::Accepted })
+    }
+
+    /// Sends hints to the queue's node, or queues them for the current owners of their shards. Returns those
+    /// that must be kept, or `None` if all must be sent again.
+    async fn deliver<'a>(
+        &self,
+        queue: &Queue<D>,
+        hints: &'a [Hint],
+        bytes: u64,
+    ) -> Result<Option<Undelivered<'a>>> {
         let inner = &*self.0;
         add(&queue.counts.bytes_read, bytes);
         let meta = inner.context.view.current();
@@ -169,7 +227,7 @@ impl<D: Disk> HintQueues<D> {
         for hint in hints {
             if hint.shard.0 > meta.last_shard_id {
                 // The local metadata does not include this shard yet.
-                return Ok(ReplayOutcome::NoResponse);
+                return Ok(None);
             }
             let group = meta.live_group(hint.group);
             let Some(shard) = group.and_then(|group| group.shard(hint.shard)) else { continue };
@@ -181,69 +239,133 @@ impl<D: Disk> HintQueues<D> {
                 self.enqueue(owner.node, &[hint.entry()]).await?;
             }
         }
+        let mut left = Undelivered { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
         if to_send.is_empty() {
-            return Ok(ReplayOutcome::Accepted);
+            return Ok(Some(left));
         }
-        let send = async |parts: &[Part<'_>]| {
-            let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
-            for (at, part) in parts {
-                let (hint, epoch) = &to_send[*at];
-                encode_batch(&mut body, hint.shard, hint.group, *epoch, part.as_bytes());
-            }
-            write_results_from_rpc(self.send_request(queue, body).await, parts.len())
-        };
-        let Ok(results) = send_in_parts(to_send.iter().map(|(hint, _)| &hint.batch), send).await else {
-            add(&queue.counts.calls_failed, 1);
-            return Ok(ReplayOutcome::NoResponse);
-        };
-        let (mut points, mut to_retry, mut too_large) = (0, Vec::new(), Vec::new());
-        for ((hint, _), results) in to_send.iter().zip(results) {
-            match results {
+        let Ok(results) = self.write_to(queue, queue.node, &to_send).await else { return Ok(None) };
+        for ((hint, _), result) in to_send.into_iter().zip(results) {
+            match result {
                 ReplicaWriteResult::Stored | ReplicaWriteResult::ShardDropped => {
-                    points += hint.batch.row_count() as u64
+                    add(&queue.counts.sent_points, hint.batch.row_count() as u64)
                 }
                 ReplicaWriteResult::OwnersChanged(_) | ReplicaWriteResult::Rejected(_) => {
-                    to_retry.push(hint.entry())
+                    left.rejected.push(hint.entry())
                 }
-                ReplicaWriteResult::TooLarge(_) => too_large.push(hint.entry()),
+                ReplicaWriteResult::TooLarge(_) => {
+                    if !self.replace_with_gap(queue, hint).await? {
+                        left.too_large.push(hint);
+                    }
+                }
             }
-        }
-        add(&queue.counts.sent_points, points);
-        if !too_large.is_empty() {
-            self.drop_too_large(queue, &too_large).await?;
-        }
-        if !to_retry.is_empty() {
-            self.enqueue(queue.node, &to_retry).await?;
         }
         if let Some(pause) = (bytes * 1_000_000_000).checked_div(inner.limits.rate_bytes) {
             inner.context.runtime.sleep(Duration::from_nanos(pause)).await;
         }
-        Ok(if to_retry.len() == to_send.len() { ReplayOutcome::Rejected } else { ReplayOutcome::Accepted })
+        Ok(Some(left))
     }
 
-    /// Drops these hints and records them as gaps, so that the node fetches them from other replicas as
-    /// files.
-    async fn drop_too_large(&self, queue: &Queue<D>, hints: &[Entry<'_>]) -> Result<()> {
-        self.0.gaps.record(queue.node, &gaps_of(hints)).await?;
-        add(&queue.counts.dropped, hints.len() as u64);
-        tracing::warn!(
-            node = %queue.node,
-            writes = hints.len(),
-            "dropped hints with a point too large for the node's memory; it fetches them from other replicas"
-        );
-        Ok(())
+    /// Sends `node` hints from `queue` with the epochs of their shards, in parts if necessary.
+    async fn write_to(
+        &self,
+        queue: &Queue<D>,
+        node: NodeId,
+        hints: &[(&Hint, u64)],
+    ) -> std::result::Result<Vec<ReplicaWriteResult>, String> {
+        let (context, timeout) = (&self.0.context, self.0.limits.write_timeout);
+        let send = async |parts: &[Part<'_>]| {
+            let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
+            for (at, part) in parts {
+                let (hint, epoch) = hints[*at];
+                encode_batch(&mut body, hint.shard, hint.group, epoch, part.as_bytes());
+            }
+            add(&queue.counts.calls, 1);
+            let response = match node == context.nodes.local_id() {
+                true => (context.write_locally)(body).await.ok_or(RpcError::Unsupported),
+                false => context.nodes.call(node, RpcMethod::Write, body, timeout).await,
+            };
+            write_results_from_rpc(response, parts.len())
+        };
+        let results = send_in_parts(hints.iter().map(|(hint, _)| &hint.batch), send).await;
+        results.inspect_err(|_| add(&queue.counts.calls_failed, 1))
     }
 
-    /// Sends one write request to the queue's node.
-    async fn send_request(&self, queue: &Queue<D>, body: Vec<u8>) -> std::result::Result<Vec<u8>, RpcError> {
-        let inner = &*self.0;
-        add(&queue.counts.calls, 1);
-        match queue.node == inner.context.nodes.local_id() {
-            true => (inner.context.write_locally)(body).await.ok_or(RpcError::Unsupported),
-            false => {
-                inner.context.nodes.call(queue.node, RpcMethod::Write, body, inner.limits.write_timeout).await
+    /// Durably appends a hint from `queue` to the queue of oversized hints for the same node.
+    async fn set_aside(&self, queue: &Queue<D>, hint: &Hint) -> Result<()> {
+        let number = OVERSIZED_BASE + self.0.context.core.0 as u64;
+        self.append(queue.node, number, encode_record(&[hint.entry()])).await
+    }
+
+    /// Sends a hint to the shard's other owners. If one of them stores all of it, records a gap, so that the
+    /// target fetches it as a file, and returns true. Only then may the hint be dropped.
+    async fn replace_with_gap(&self, queue: &Queue<D>, hint: &Hint) -> Result<bool> {
+        let meta = self.0.context.view.current();
+        let shard = meta.live_group(hint.group).and_then(|group| group.shard(hint.shard));
+        let Some(shard) = shard else { return Ok(false) };
+        for node in shard.owners.iter().map(|owner| owner.node) {
+            if node == queue.node || self.is_unreachable_member(node) {
+                continue;
+            }
+            let results = self.write_to(queue, node, &[(hint, shard.epoch)]).await;
+            if results.is_ok_and(|results| results == [ReplicaWriteResult::Stored]) {
+                self.0.gaps.record(queue.node, &gaps_of(&[hint.entry()])).await?;
+                add(&queue.counts.dropped, 1);
+                tracing::warn!(
+                    node = %queue.node,
+                    source = %node,
+                    "a hint is too large for the node's memory; it will fetch the write from another replica"
+                );
+                return Ok(true);
             }
         }
+        Ok(false)
+    }
+
+    /// Retries every hint in a queue of oversized hints, and removes the delivered ones at its front.
+    async fn retry_oversized(&self, queue: &Queue<D>, delivered: &mut Delivered) -> Result<ReplayOutcome> {
+        let Some((first, last)) = queue.unsent() else { return Ok(ReplayOutcome::Accepted) };
+        delivered.retain(|(sequence, _)| *sequence >= first);
+        let mut records = queue.read((first, last)).await?;
+        let (mut rejected, mut too_large) = (0, 0);
+        while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
+            let (sequence, mut hints) = (record.sequence, Vec::new());
+            if sequence < first {
+                continue;
+            }
+            decode_hints(queue, record.body, &mut hints);
+            for (at, hint) in hints.iter().enumerate() {
+                if delivered.contains(&(sequence, at)) {
+                    continue;
+                }
+                let bytes = hint.batch.as_bytes().len() as u64;
+                let Some(left) = self.deliver(queue, std::slice::from_ref(hint), bytes).await? else {
+                    return Ok(ReplayOutcome::Rejected);
+                };
+                rejected += left.rejected.len();
+                too_large += left.too_large.len();
+                if left.rejected.is_empty() && left.too_large.is_empty() {
+                    delivered.insert((sequence, at));
+                }
+            }
+            if rejected + too_large == 0 {
+                queue.acknowledge(sequence).await?;
+            }
+        }
+        if rejected + too_large == 0 {
+            // The range may end in sequence numbers that the journal reserved for its own use.
+            queue.acknowledge(last).await?;
+            return Ok(ReplayOutcome::Accepted);
+        }
+        if too_large > 0 {
+            tracing::error!(
+                node = %queue.node,
+                writes = too_large,
+                "hints have a point too large for the node's memory, and no other replica has confirmed it; \
+                 raise [engine] memory or [data] cache-max-memory-size on that node and restart it, or the \
+                 writes will be lost at max-age or max-size of [hinted-handoff]"
+            );
+        }
+        Ok(ReplayOutcome::Rejected)
     }
 }
 

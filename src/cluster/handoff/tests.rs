@@ -22,6 +22,8 @@ struct Cluster {
     poisoned: Cell<u64>,
     /// Every call with a write of this shard exceeds the request pool.
     oversized: Cell<u64>,
+    /// The nodes whose pools are large enough for that shard.
+    large: RefCell<Vec<u64>>,
     /// The numbers of the accepted writes, per node, in arrival order.
     accepted: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// The gaps reported to peers, with the affected node.
@@ -76,7 +78,9 @@ impl Nodes for MockNodes {
         body: Vec<u8>,
         _: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
-        let is_oversized = |request: &ReplicaWrite| request.write.shard.0 == self.0.oversized.get();
+        let is_oversized = |request: &ReplicaWrite| {
+            request.write.shard.0 == self.0.oversized.get() && !self.0.large.borrow().contains(&node.0)
+        };
         if method == RpcMethod::Write && decode_batches(&body).expect("batches").iter().any(is_oversized) {
             return Box::pin(async { Err(RpcError::TooLarge) });
         }
@@ -317,6 +321,7 @@ fn oversized_hint_becomes_gap_without_blocking_others() {
         fixture.cluster.up.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2), [1, 3]);
+        assert_eq!(fixture.cluster.accepted_by(1), [2], "the other replica must confirm the write");
         assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (1, 0));
         let gap = Gap {
             shard: ShardId(1),
@@ -326,6 +331,58 @@ fn oversized_hint_becomes_gap_without_blocking_others() {
         };
         assert_eq!(*fixture.cluster.reported.borrow(), [(2, gap)]);
         assert_eq!(Hints::gaps(&queues).since, [(NodeId(2), BASE_TIMESTAMP + 2)]);
+    });
+}
+
+/// Queues write 1, which is too large for node 2 and which node 1 rejects, and write 2, which fits.
+async fn enqueue_unconfirmed(fixture: &Fixture, queues: &HintQueues<SimDisk>) {
+    fixture.cluster.oversized.set(1);
+    fixture.cluster.poisoned.set(1);
+    fixture.cluster.up.borrow_mut().push(2);
+    enqueue(queues, 2, 1, 1, 10).await;
+    enqueue(queues, 2, 2, 2, 10).await;
+    fixture.runtime.sleep(Duration::from_secs(1)).await;
+    assert_eq!(fixture.cluster.accepted_by(2), [2]);
+}
+
+#[test]
+fn oversized_hint_is_kept_until_a_replica_stores_it() {
+    for replica in [1, 2] {
+        run(2, |mut fixture| async move {
+            let queues = fixture.queues((2, 3), LIMITS).await;
+            enqueue_unconfirmed(&fixture, &queues).await;
+            let writes = fixture.disk.writes();
+            fixture.runtime.sleep(Duration::from_secs(3_600)).await;
+            assert_eq!(fixture.disk.writes(), writes, "the hint was rewritten");
+            // The backoff allows about 20 retries in an hour, of four RPCs each.
+            assert!(sum(&queues, "writeNodeReq") < 120, "the hint was retried too often");
+            queues.close().await.expect("closes");
+
+            fixture.disk = fixture.disk.crash();
+            let queues = fixture.queues((0, 1), LIMITS).await;
+            fixture.runtime.sleep(Duration::from_secs(1)).await;
+            assert_eq!(queues.oldest(), Some(vec![(NodeId(2), BASE_TIMESTAMP + 1)]));
+            assert!(fixture.cluster.reported.borrow().is_empty());
+            fixture.cluster.poisoned.set(0);
+            fixture.cluster.large.borrow_mut().push(replica);
+            fixture.runtime.sleep(Duration::from_secs(10)).await;
+            assert_eq!(fixture.cluster.accepted_by(replica).last(), Some(&1));
+            assert_eq!(fixture.cluster.reported.borrow().len(), usize::from(replica == 1));
+            assert_eq!(queues.oldest(), Some(vec![]));
+        });
+    }
+}
+
+#[test]
+fn oversized_hint_expires_at_max_age() {
+    run(2, |fixture| async move {
+        let age_max = Duration::from_secs(600);
+        let queues = fixture.queues((0, 1), HintLimits { age_max, ..LIMITS }).await;
+        enqueue_unconfirmed(&fixture, &queues).await;
+        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (0, 1));
+        fixture.runtime.sleep(2 * age_max).await;
+        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (1, 0));
+        assert_eq!(fixture.cluster.reported.borrow().len(), 1);
     });
 }
 
