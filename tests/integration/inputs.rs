@@ -5,6 +5,10 @@ use std::net::{TcpStream, UdpSocket};
 
 use crate::support::{Client, Node, free_port, wait_until};
 
+/// An unsigned collectd packet with a load of 1.5 for host h.
+const COLLECTD_LOAD: &str =
+    "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
+
 fn send(port: u16, text: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     stream.write_all(text.as_bytes()).expect("sent");
@@ -21,8 +25,8 @@ fn graphite_accepts_tcp_and_udp() {
         "[[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{tcp}\"\ndatabase = \"g\"\n\
          batch-timeout = \"50ms\"\n\
          tags = [\"dc=x\"]\ntemplates = [\"servers.* .host.measurement*\", \"measurement*\"]\n\
-         [[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{udp}\"\ndatabase = \"u\"\nprotocol = \"udp\"\n\
-         batch-timeout = \"50ms\"\n"
+         [[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{udp}\"\ndatabase = \"u\"\n\
+         protocol = \"udp\"\nbatch-timeout = \"50ms\"\n"
     ));
     let client = node.client();
     send(
@@ -129,7 +133,7 @@ fn collectd_accepts_only_validly_signed_packets() {
     let client = node.client();
     // `unsigned` holds a load of 1.5 for host h. The signature was generated with Python. The packet is sent
     // unsigned, then with one signature bit flipped, then with the valid signature.
-    let unsigned = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
+    let unsigned = COLLECTD_LOAD;
     let signature = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
     for datagram in [unsigned.to_owned(), format!("02000029{}{unsigned}", signature.replacen("ea", "eb", 1))]
@@ -234,11 +238,7 @@ fn concatenated_files_with_byte_order_marks_lose_no_line() {
 
 #[test]
 fn graceful_shutdown_writes_what_every_listener_received() {
-    // A collectd packet with a load of 1.5 for host h.
-    let load = decode_hex(
-        "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164\
-         000006000f000101000000000000f83f",
-    );
+    let load = decode_hex(COLLECTD_LOAD);
     // The streams stay open and end in an incomplete line, which must not be stored.
     let listeners: [(&str, &str, bool, &[u8]); 6] = [
         ("tcp", "", true, b"m v=1.5 1\nm v=2 2"),
