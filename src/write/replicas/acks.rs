@@ -14,6 +14,7 @@ pub struct AckTracker {
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     progress: RefCell<Vec<BatchAcks>>,
+    size_checks: RefCell<Vec<SizeCheck>>,
     /// Raised on every response.
     pub changed: Signal,
 }
@@ -29,6 +30,15 @@ struct BatchAcks {
     rejection: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
+}
+
+/// Whether a batch is too large for all of its owners, including those that are still joining.
+#[derive(Clone, Copy)]
+enum SizeCheck {
+    /// Every owner that has responded found it too large, and this many have not responded.
+    TooLargeSoFar { outstanding: usize },
+    /// Some owner has stored the batch, or may store it later.
+    MayFit,
 }
 
 impl BatchAcks {
@@ -71,7 +81,30 @@ impl AckTracker {
             }
         });
         let progress = RefCell::new(progress.collect());
-        Self { batches, consistency, progress, changed: Signal::new() }
+        let size_checks = batches
+            .iter()
+            .map(|routed| SizeCheck::TooLargeSoFar { outstanding: routed.shard().owners.len() });
+        let size_checks = RefCell::new(size_checks.collect());
+        Self { batches, consistency, progress, size_checks, changed: Signal::new() }
+    }
+
+    /// Records which of the batches sent to one owner were too large for it. Call it once for each owner.
+    pub fn record_sizes(&self, sent: &[usize], too_large: &[usize]) {
+        for at in sent {
+            let check = &mut self.size_checks.borrow_mut()[*at];
+            match check {
+                SizeCheck::TooLargeSoFar { outstanding } if too_large.contains(at) => *outstanding -= 1,
+                _ => *check = SizeCheck::MayFit,
+            }
+        }
+        self.changed.raise();
+    }
+
+    /// Returns whether every owner rejects the batch as too large. Waits for their responses if necessary.
+    pub async fn is_too_large_for_all(&self, at: usize) -> bool {
+        let check = || self.size_checks.borrow()[at];
+        self.changed.until(|| !matches!(check(), SizeCheck::TooLargeSoFar { outstanding: 1.. })).await;
+        matches!(check(), SizeCheck::TooLargeSoFar { .. })
     }
 
     /// Returns the indexes of the batches for each owner.

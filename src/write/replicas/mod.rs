@@ -275,18 +275,21 @@ impl<L: LocalReplica> Replicas<L> {
             true => self.write_local(acks, node, &batches).await,
             false => self.write_remote(peers, acks, node, &batches).await,
         };
-        // If the only owner definitely rejects a batch, the client gets the error and no replica needs a
-        // hint.
-        let needs_hint = |at: usize, error: &WriteError| {
-            acks.batches[at].shard().owners.len() > 1
-                || !(is_local || matches!(error, WriteError::TooLarge(_)))
-        };
-        let to_hint: Vec<usize> =
-            rejected.iter().filter(|(at, error)| needs_hint(*at, error)).map(|(at, _)| *at).collect();
+        let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
+        let too_large: Vec<usize> = too_large.map(|(at, _)| *at).collect();
+        acks.record_sizes(&batches, &too_large);
+        // If every owner definitely rejects a batch, the client gets the error and no replica needs a hint.
+        let needs_hint = |at: &usize| !is_local || acks.batches[*at].shard().owners.len() > 1;
+        let mut to_hint: Vec<usize> = rejected.iter().map(|(at, _)| *at).filter(needs_hint).collect();
         let (undecided, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
         failed.into_iter().for_each(|(at, error)| acks.record_rejection(at, node, error));
+        for at in too_large {
+            if acks.is_too_large_for_all(at).await {
+                to_hint.retain(|other| *other != at);
+            }
+        }
         let hinted = store_hints(peers, acks, node, &to_hint).await;
         for (at, error) in undecided {
             match hinted.is_ok() && to_hint.contains(&at) {

@@ -447,7 +447,7 @@ fn point_gets_413_only_if_its_size_rules_out_the_level() {
     check(&[1, 2, 3], &[(3, Condition::TooSmall)], [204, 204, 204, 413], &[3]);
     check(&[1, 2, 3], &[(1, Condition::TooSmall), (3, Condition::TooSmall)], [204, 204, 413, 413], &[1, 3]);
     check(&[1, 2], &[(1, Condition::TooSmall), (2, Condition::Full)], [204, 503, 413, 413], &[1, 2]);
-    check(&[2, 3], &[(2, Condition::TooSmall), (3, Condition::TooSmall)], [413; 4], &[2, 3]);
+    check(&[2, 3], &[(2, Condition::TooSmall), (3, Condition::TooSmall)], [413; 4], &[]);
     check(&[3], &[(3, Condition::TooSmall)], [413; 4], &[]);
 }
 
