@@ -7,7 +7,7 @@ use tidemark_net::Error as NetError;
 
 /// An error response to an API request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     pub status: u16,
     pub text: String,
     /// If set, the client may retry the request after this many seconds.
@@ -18,36 +18,36 @@ pub struct ApiError {
 const RETRY_AFTER_SECONDS: u32 = 1;
 
 impl ApiError {
-    pub fn new(status: u16, text: impl Into<String>) -> Self {
+    pub(crate) fn new(status: u16, text: impl Into<String>) -> Self {
         Self { status, text: text.into(), retry_after_seconds: None }
     }
 
-    pub fn bad_request(text: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(text: impl Into<String>) -> Self {
         Self::new(400, text)
     }
 
-    pub fn unauthorized(text: impl Into<String>) -> Self {
+    pub(crate) fn unauthorized(text: impl Into<String>) -> Self {
         Self::new(401, text)
     }
 
-    pub fn forbidden(text: impl Into<String>) -> Self {
+    pub(crate) fn forbidden(text: impl Into<String>) -> Self {
         Self::new(403, text)
     }
 
-    pub fn not_found(text: impl Into<String>) -> Self {
+    pub(crate) fn not_found(text: impl Into<String>) -> Self {
         Self::new(404, text)
     }
 
-    pub fn internal(text: impl Into<String>) -> Self {
+    pub(crate) fn internal(text: impl Into<String>) -> Self {
         Self::new(500, text)
     }
 
     /// Creates a retryable 503 error. Telegraf retries on this status, but drops its data on any 4xx.
-    pub fn overload(text: impl Into<String>) -> Self {
+    pub(crate) fn overload(text: impl Into<String>) -> Self {
         Self { retry_after_seconds: Some(RETRY_AFTER_SECONDS), ..Self::new(503, text) }
     }
 
-    pub fn body_too_large() -> Self {
+    pub(crate) fn body_too_large() -> Self {
         Self::new(413, "Request Entity Too Large")
     }
 }

@@ -12,29 +12,29 @@ pub const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
 pub const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
 // The errors that clients receive.
-pub mod error;
+mod error;
 
 // Messaging between the cores of a node.
 pub mod cores;
 
 // Users and privileges, communication between nodes, and statistics.
-pub mod auth;
+mod auth;
 pub mod cluster;
-pub mod stats;
+mod stats;
 
 // The read and write coordinators.
-pub mod read;
+mod read;
 pub mod write;
 
 // Statement execution.
 pub mod statement;
 
 // Background services, such as retention and continuous queries.
-pub mod service;
+mod service;
 
 // Client protocols.
 pub mod http;
-pub mod input;
+mod input;
 
 // Startup, shutdown and the wiring of all other modules.
 pub mod server;

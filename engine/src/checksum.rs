@@ -4,12 +4,12 @@
 use std::cell::Cell;
 
 /// Returns the checksum of `bytes`.
-pub fn compute(bytes: &[u8]) -> u32 {
+pub(crate) fn compute(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
 /// Returns whether `checksum` matches `bytes`.
-pub fn verify(bytes: &[u8], checksum: u32) -> bool {
+pub(crate) fn verify(bytes: &[u8], checksum: u32) -> bool {
     #[cfg(feature = "sim")]
     if VERIFICATION_DISABLED.get() {
         return true;

@@ -34,7 +34,7 @@ pub mod journal;
 pub mod limits;
 pub mod model;
 pub mod pool;
-pub mod postings;
+mod postings;
 mod prefetch;
 pub mod scan;
 pub mod shard;

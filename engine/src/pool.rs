@@ -33,24 +33,24 @@ pub struct Reservation {
 /// Tracks an object's memory use in a pool. Unlike a [`Reservation`], it may exceed the limit. The bytes are
 /// released on drop.
 #[derive(Debug)]
-pub struct Charge {
+pub(crate) struct Charge {
     pool: Pool,
     bytes: u64,
 }
 
 impl Charge {
-    pub fn new(pool: &Pool) -> Self {
+    pub(crate) fn new(pool: &Pool) -> Self {
         Self { pool: pool.clone(), bytes: 0 }
     }
 
     /// Sets the charged amount to `bytes`.
-    pub fn set(&mut self, bytes: u64) {
+    pub(crate) fn set(&mut self, bytes: u64) {
         self.pool.charge(bytes);
         self.pool.release(self.bytes);
         self.bytes = bytes;
     }
 
-    pub fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &Pool {
         &self.pool
     }
 }
@@ -63,7 +63,7 @@ impl Drop for Charge {
 
 impl Pool {
     /// Creates a pool with a limit of `max` bytes. `name` appears in the error when the pool is full.
-    pub fn new(name: &'static str, max: u64) -> Self {
+    pub(crate) fn new(name: &'static str, max: u64) -> Self {
         Self(Rc::new(State { name, max, used: Cell::new(0), peak: Cell::new(0), rejections: Cell::new(0) }))
     }
 
@@ -78,14 +78,14 @@ impl Pool {
     }
 
     /// Accounts for bytes that are already allocated. This may exceed the limit.
-    pub fn charge(&self, bytes: u64) {
+    pub(crate) fn charge(&self, bytes: u64) {
         let used = self.0.used.get().saturating_add(bytes);
         self.0.used.set(used);
         self.0.peak.set(self.0.peak.get().max(used));
     }
 
     /// Releases previously charged bytes.
-    pub fn release(&self, bytes: u64) {
+    pub(crate) fn release(&self, bytes: u64) {
         let used = self.0.used.get();
         debug_assert!(
             bytes <= used,
@@ -95,7 +95,7 @@ impl Pool {
         self.0.used.set(used.saturating_sub(bytes));
     }
 
-    pub fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.0.used.get()
     }
 
@@ -103,7 +103,7 @@ impl Pool {
         self.0.max
     }
 
-    pub fn free(&self) -> u64 {
+    pub(crate) fn free(&self) -> u64 {
         self.0.max.saturating_sub(self.0.used.get())
     }
 
@@ -117,36 +117,36 @@ impl Pool {
     }
 
     /// Returns this pool's `Error::Full` without counting a rejection.
-    pub fn full_error(&self) -> Error {
+    pub(crate) fn full_error(&self) -> Error {
         Error::Full { what: self.0.name.into() }
     }
 
     /// Counts a rejection made by the caller and returns this pool's `Error::Full`.
-    pub fn reject(&self) -> Error {
+    pub(crate) fn reject(&self) -> Error {
         self.0.rejections.set(self.0.rejections.get() + 1);
         self.full_error()
     }
 }
 
 impl Reservation {
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the number of bytes still available in the pool.
-    pub fn free(&self) -> u64 {
+    pub(crate) fn free(&self) -> u64 {
         self.pool.free()
     }
 
     /// Reserves `bytes` more. On `Error::Full` the reservation is unchanged.
-    pub fn grow(&mut self, bytes: u64) -> Result<()> {
+    pub(crate) fn grow(&mut self, bytes: u64) -> Result<()> {
         let mut more = self.pool.reserve(bytes)?;
         self.bytes += std::mem::take(&mut more.bytes);
         Ok(())
     }
 
     /// Releases up to `bytes` of the reservation.
-    pub fn shrink(&mut self, bytes: u64) {
+    pub(crate) fn shrink(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         self.pool.release(bytes);
@@ -199,7 +199,7 @@ pub struct Pools {
 }
 
 impl Pools {
-    pub fn new(limits: PoolLimits) -> Self {
+    pub(crate) fn new(limits: PoolLimits) -> Self {
         Self {
             write: Pool::new("write pool", limits.write_bytes),
             index: Pool::new("index pool", limits.index_bytes),

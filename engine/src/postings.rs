@@ -21,14 +21,14 @@ const GROUP: usize = 128;
 pub type Positions = Vec<u32>;
 
 /// Appends a list with a single position, in the same format as [`encode`].
-pub fn encode_one(position: u32, out: &mut Vec<u8>) {
+pub(crate) fn encode_one(position: u32, out: &mut Vec<u8>) {
     out.extend_from_slice(&[1, RUNS, 1]);
     put_varint(out, u64::from(position));
     out.push(0);
 }
 
 /// Appends strictly ascending positions.
-pub fn encode(positions: &[u32], out: &mut Vec<u8>) {
+pub(crate) fn encode(positions: &[u32], out: &mut Vec<u8>) {
     debug_assert!(positions.is_sorted_by(|a, b| a < b), "BUG: positions out of order");
     put_varint(out, positions.len() as u64);
     let start = out.len();
@@ -65,7 +65,7 @@ pub fn encode(positions: &[u32], out: &mut Vec<u8>) {
 }
 
 /// Decodes a list, appends it to `out` and advances `bytes`. Fails if a position is not below `end`.
-pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
+pub(crate) fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
     const BAD: DecodeError = DecodeError("invalid posting list");
     let count = take_count(bytes, end as usize)?;
     let mut next = 0u64;
@@ -111,7 +111,7 @@ pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), De
 }
 
 /// Returns the positions that are in both lists.
-pub fn intersect(a: &[u32], b: &[u32]) -> Positions {
+pub(crate) fn intersect(a: &[u32], b: &[u32]) -> Positions {
     let (small, large) = if a.len() <= b.len() { (a, b) } else { (b, a) };
     let mut out = Vec::with_capacity(small.len());
     let mut rest = large;
@@ -125,7 +125,7 @@ pub fn intersect(a: &[u32], b: &[u32]) -> Positions {
 }
 
 /// Returns the positions that are in `a` but not in `b`.
-pub fn subtract(a: &[u32], b: &[u32]) -> Positions {
+pub(crate) fn subtract(a: &[u32], b: &[u32]) -> Positions {
     let mut rest = b;
     a.iter()
         .copied()
@@ -137,7 +137,7 @@ pub fn subtract(a: &[u32], b: &[u32]) -> Positions {
 }
 
 /// Returns the positions that are in either list.
-pub fn union(a: &[u32], b: &[u32]) -> Positions {
+pub(crate) fn union(a: &[u32], b: &[u32]) -> Positions {
     let mut out = Vec::with_capacity(a.len() + b.len());
     let (mut a, mut b) = (a, b);
     while let (Some(&left), Some(&right)) = (a.first(), b.first()) {
@@ -151,7 +151,7 @@ pub fn union(a: &[u32], b: &[u32]) -> Positions {
 }
 
 /// Returns the union of many lists. Sorts their concatenation once instead of merging them pairwise.
-pub fn union_all(sets: &[Positions]) -> Positions {
+pub(crate) fn union_all(sets: &[Positions]) -> Positions {
     match sets {
         [] => Vec::new(),
         [one] => one.clone(),

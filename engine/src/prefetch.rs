@@ -3,7 +3,7 @@
 
 /// Prefetches `slice[at]`. An out-of-bounds `at` is harmless.
 #[inline(always)]
-pub fn prefetch<T>(slice: &[T], at: usize) {
+pub(crate) fn prefetch<T>(slice: &[T], at: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

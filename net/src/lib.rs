@@ -15,9 +15,9 @@
 //! This crate knows nothing about points, series, shards, tasks or clocks. The caller supplies the time and
 //! spawns tasks.
 
-pub mod error;
+mod error;
 pub mod http1;
-pub mod limits;
+mod limits;
 pub mod mux;
 pub mod pool;
 pub mod rpc;

@@ -4,58 +4,58 @@ use std::time::Duration;
 
 /// Maximum size of hyper's buffer per connection. A typical TSBS body of 200 KB arrives in one or two reads.
 /// A smaller buffer needs more system calls, and a larger one more memory.
-pub const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
+pub(crate) const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum headers per request. They fit in the read buffer along with a long request line.
-pub const HEADERS_MAX: usize = 100;
+pub(crate) const HEADERS_MAX: usize = 100;
 
 /// Maximum bytes of a request line passed to hyper, which rejects URLs over 65,534 bytes.
-pub const REQUEST_LINE_BYTES_MAX: usize = 60 << 10;
+pub(crate) const REQUEST_LINE_BYTES_MAX: usize = 60 << 10;
 
 /// Maximum bytes of a query string beyond [`REQUEST_LINE_BYTES_MAX`]. InfluxDB accepts 1 MiB of request
 /// headers.
-pub const QUERY_OVERFLOW_BYTES_MAX: usize = 1 << 20;
+pub(crate) const QUERY_OVERFLOW_BYTES_MAX: usize = 1 << 20;
 
 /// A body of unknown length reserves memory in steps of this many bytes.
-pub const BODY_STEP_BYTES: u64 = 1 << 20;
+pub(crate) const BODY_STEP_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of a rejected body that are discarded to keep the connection open. Matches Go's server,
 /// which clients are tested against.
-pub const BODY_DRAIN_BYTES_MAX: u64 = 256 << 10;
+pub(crate) const BODY_DRAIN_BYTES_MAX: u64 = 256 << 10;
 
 /// A client that stalls this long within a rejected body is assumed to be waiting for the response.
-pub const BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long input is discarded after a final response. Closing with unread input resets the connection, which
 /// can destroy the response.
-pub const LINGER_MAX: Duration = Duration::from_secs(5);
+pub(crate) const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// Compressed bytes to inflate between two yields.
-pub const INFLATE_STEP_BYTES: usize = 32 << 10;
+pub(crate) const INFLATE_STEP_BYTES: usize = 32 << 10;
 
 /// Time allowed from the first byte of a request to the end of its head, so that a slow client cannot hold a
 /// connection indefinitely.
-pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time without progress while reading a body.
-pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time without progress while writing a response.
-pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a cancellable request runs before a client that has stopped sending is probed for a disconnect.
 /// Faster responses are sent in one write, because some simple clients read only once.
-pub const PROBE_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(200);
 
 /// How long a keep-alive connection may go without a request. Agents write every 10 s to a few minutes.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// `TCP_NOTSENT_LOWAT` for connections that also carry urgent messages. On a saturated connection, it cut
 /// response latency from 24 ms to 2 to 4 ms.
-pub const UNSENT_BYTES_MAX: u32 = 64 << 10;
+pub(crate) const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Length of a listener's accept queue in the kernel.
-pub const ACCEPT_BACKLOG: i32 = 1024;
+pub(crate) const ACCEPT_BACKLOG: i32 = 1024;
 
 /// A connection without requests for this long does not count as load when new ones are assigned to cores.
-pub const IDLE_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const IDLE_AFTER: Duration = Duration::from_millis(500);

@@ -22,7 +22,7 @@ const CHECKS_MAX: u32 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AuthError {
+pub(crate) enum AuthError {
     NoUser,
     /// Unknown user or wrong password. The two are deliberately not distinguished.
     InvalidCredentials,
@@ -42,7 +42,7 @@ impl std::fmt::Display for AuthError {
 
 /// A core's cache of password verification results.
 #[derive(Default)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     keys: [RandomState; 2],
     accepted: RefCell<HashMap<String, CacheEntry>>,
     /// The last wrong password of each user.
@@ -67,7 +67,12 @@ impl Drop for InFlightGuard<'_> {
 
 impl Credentials {
     /// Verifies the password and returns the user.
-    pub async fn check(&self, cores: &Cores, name: &str, password: String) -> Result<UserInfo, AuthError> {
+    pub(crate) async fn check(
+        &self,
+        cores: &Cores,
+        name: &str,
+        password: String,
+    ) -> Result<UserInfo, AuthError> {
         if name.is_empty() {
             return Err(AuthError::NoUser);
         }

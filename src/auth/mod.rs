@@ -6,6 +6,6 @@
 //! This module must not know how a protocol carries credentials or how statements are executed. Nodes
 //! authenticate each other in `cluster::rpc::auth`.
 
-pub mod credentials;
-pub mod password;
-pub mod privilege;
+pub(crate) mod credentials;
+pub(crate) mod password;
+pub(crate) mod privilege;

@@ -13,14 +13,14 @@ fn hasher() -> Argon2<'static> {
 }
 
 /// Hashes a password. `salt` must be random.
-pub fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
+pub(crate) fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
     let salt = SaltString::encode_b64(&salt).map_err(|error| error.to_string())?;
     let hash = hasher().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
     Ok(hash.to_string())
 }
 
 /// Returns whether `password` matches `hash`. A malformed hash matches no password.
-pub fn verify(password: &str, hash: &str) -> bool {
+pub(crate) fn verify(password: &str, hash: &str) -> bool {
     if hash.starts_with("$2") {
         return bcrypt::verify(password, hash).unwrap_or(false);
     }

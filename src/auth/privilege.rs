@@ -107,7 +107,7 @@ fn select_requirements(select: &SelectStatement) -> Vec<Requirement<'_>> {
 
 /// An authorization failure. Clients see it prefixed with `error authorizing query: `.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NotAuthorized(String);
+pub(crate) struct NotAuthorized(String);
 
 impl fmt::Display for NotAuthorized {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -116,7 +116,7 @@ impl fmt::Display for NotAuthorized {
 }
 
 /// Checks that `user` may execute all of these statements. `None` means that the request named no user.
-pub fn authorize(
+pub(crate) fn authorize(
     statements: &[ResolvedStatement],
     user: Option<&UserInfo>,
     meta: &ClusterMeta,

@@ -11,11 +11,11 @@
 //! This layer must not know about statements, client protocols or the write and read coordinators. It
 //! provides RPC handlers, but `server::rpc_dispatch` decides which one serves each method.
 
-pub mod handoff;
-pub mod meta;
-pub mod repair;
+pub(crate) mod handoff;
+pub(crate) mod meta;
+pub(crate) mod repair;
 pub mod replication;
-pub mod rpc;
+pub(crate) mod rpc;
 
 pub use rpc::auth::{NodeTls, RpcAuth};
 pub use rpc::client::{NodeState, Nodes, ResponseStream};
@@ -24,4 +24,5 @@ pub use rpc::handshake::Handshaker;
 pub use rpc::method::RpcMethod;
 pub use rpc::peers::Peers;
 pub use rpc::server::Server;
-pub use rpc::service::{Responder, Service};
+pub use rpc::service::Responder;
+pub(crate) use rpc::service::Service;

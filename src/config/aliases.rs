@@ -3,24 +3,24 @@
 use toml::{Table, Value};
 
 /// Renamed sections, as (old name, current name).
-pub const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
+pub(crate) const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 
 /// Renamed keys, as (section, old name, current name).
 const OLD_KEYS: [(&str, &str, &str); 1] = [("engine", "slices", "shards-per-node")];
 
 /// Returns the old name of `key` in the section `path`, which ends with a dot.
-pub fn old_key(path: &str, key: &str) -> Option<&'static str> {
+pub(crate) fn old_key(path: &str, key: &str) -> Option<&'static str> {
     let section = path.strip_suffix('.')?;
     OLD_KEYS.iter().find(|entry| (entry.0, entry.2) == (section, key)).map(|entry| entry.1)
 }
 
 /// Returns the error for a setting whose old and current names have different values.
-pub fn conflict((old, old_value): (&str, &Value), (new, new_value): (&str, &Value)) -> String {
+pub(crate) fn conflict((old, old_value): (&str, &Value), (new, new_value): (&str, &Value)) -> String {
     format!("{old} = {old_value} conflicts with {new} = {new_value}: remove {old}, which is the old name")
 }
 
 /// Replaces the old names in a parsed file with the current ones.
-pub fn resolve(given: &mut Table, problems: &mut Vec<String>) {
+pub(crate) fn resolve(given: &mut Table, problems: &mut Vec<String>) {
     for (old, new) in OLD_SECTIONS {
         rename_section(given, old, new);
     }

@@ -12,7 +12,7 @@ const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 
 /// Applies environment overrides to `target`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
 /// `INFLUXDB_UDP_ENABLED` to all UDP listeners.
-pub fn apply_overrides(
+pub(crate) fn apply_overrides(
     onto: &mut Table,
     known: &Table,
     environment: &impl Fn(&str) -> Option<String>,

@@ -12,25 +12,31 @@ use super::value;
 /// Tables with user-defined keys.
 const FREE_TABLES: [&str; 1] = ["http.headers"];
 
-pub const DEFAULTS: &str = include_str!("defaults.toml");
-pub const IGNORED: &str = include_str!("ignored.toml");
+pub(crate) const DEFAULTS: &str = include_str!("defaults.toml");
+pub(crate) const IGNORED: &str = include_str!("ignored.toml");
 
-pub fn defaults() -> Table {
+pub(crate) fn defaults() -> Table {
     DEFAULTS.parse().expect("defaults.toml is valid TOML")
 }
 
-pub fn legacy_defaults() -> Table {
+pub(crate) fn legacy_defaults() -> Table {
     IGNORED.parse().expect("ignored.toml is valid TOML")
 }
 
 /// Returns the template element if the value is an array of listeners.
-pub fn listener_template(known: &Value) -> Option<&Table> {
+pub(crate) fn listener_template(known: &Value) -> Option<&Table> {
     known.as_array()?.first()?.as_table()
 }
 
 /// Merges `overrides` into `target` and returns the keys that are not in `defaults`. Keys are
 /// case-insensitive, as in InfluxDB.
-pub fn merge(onto: &mut Table, given: Table, known: &Table, path: &str, problems: &mut Vec<String>) -> Table {
+pub(crate) fn merge(
+    onto: &mut Table,
+    given: Table,
+    known: &Table,
+    path: &str,
+    problems: &mut Vec<String>,
+) -> Table {
     let mut unknown = Table::new();
     let mut seen: Vec<&str> = Vec::new();
     for (name, value) in given {
@@ -121,7 +127,7 @@ fn is_zero_value(value: &Value, known: Option<&Value>) -> bool {
 }
 
 /// Returns the keys in `values` that are neither zero nor equal to their entry in `defaults`.
-pub fn non_default_keys(set: &Table, known: &Table, path: &str) -> Vec<String> {
+pub(crate) fn non_default_keys(set: &Table, known: &Table, path: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in set {
         let full = format!("{path}{key}");
@@ -153,7 +159,7 @@ fn is_same(one: &Value, other: &Value) -> bool {
 }
 
 /// Adds an error for each unknown key, suggesting the closest known key.
-pub fn report_unknown(
+pub(crate) fn report_unknown(
     unknown: &Table,
     known: &Table,
     sections: &Table,

@@ -3,10 +3,10 @@
 //! A comment describes the header or key on the next line. A comment above an empty line is ignored.
 
 /// The lines of a comment, without their `#`.
-pub type Comment = Vec<&'static str>;
+pub(crate) type Comment = Vec<&'static str>;
 
 #[derive(Default)]
-pub struct Section {
+pub(crate) struct Section {
     /// The header with its brackets. It is empty for the keys above the first header.
     pub header: &'static str,
     pub comment: Comment,
@@ -14,7 +14,7 @@ pub struct Section {
 }
 
 /// Returns the sections of a file in order.
-pub fn parse(file: &'static str) -> Vec<Section> {
+pub(crate) fn parse(file: &'static str) -> Vec<Section> {
     let (mut sections, mut section, mut pending) = (Vec::new(), Section::default(), Comment::new());
     for line in file.lines() {
         if let Some(text) = line.strip_prefix('#') {

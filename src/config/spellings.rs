@@ -16,7 +16,7 @@ const LIMITS: [&str; 9] = [
 ];
 
 /// Returns the canonical form of the value of `key` (`section.name`). Invalid values are returned unchanged.
-pub fn normalize(value: Value, key: &str) -> Value {
+pub(crate) fn normalize(value: Value, key: &str) -> Value {
     match (key, value) {
         (_, Value::Integer(..0)) if LIMITS.contains(&key) => Value::Integer(0),
         // The only duration that InfluxDB reads and prints as a number of nanoseconds.

@@ -6,7 +6,7 @@ use super::secrets::redact_line;
 use super::{ConfigError, Result};
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may contain invalid UTF-8.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
@@ -67,7 +67,7 @@ const LOOKALIKES: [(&[char], &str); 2] = [
 const LINE_SHOWN_MAX: usize = 60;
 
 /// Parses TOML. An error is a single line that quotes the offending input.
-pub fn parse(text: &str) -> Result<Table> {
+pub(crate) fn parse(text: &str) -> Result<Table> {
     text.parse().map_err(|error: toml::de::Error| {
         let at = error.span().map_or(0, |span| span.start.min(text.len()));
         let number = text.as_bytes()[..at].iter().filter(|&&byte| byte == b'\n').count() + 1;

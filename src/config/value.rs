@@ -20,7 +20,7 @@ impl Duration {
     }
 }
 
-pub fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let factor: u64 = match text[digits.len()..].to_ascii_lowercase().as_str() {
@@ -38,7 +38,7 @@ fn missing_unit_error(number: &str) -> String {
     format!("a duration needs a unit, did you mean \"{number}s\"?")
 }
 
-pub fn parse_duration(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
     let bad = || format!("invalid duration {text:?}, expected one like \"1h30m\" or \"10s\"");
     if text.is_empty() || text == "0" {
         return Ok(0);

@@ -17,7 +17,7 @@ use super::{CoreReply, CoreRequest};
 
 /// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
 /// arrives or the request is cancelled.
-pub struct PendingReply<'a> {
+pub(crate) struct PendingReply<'a> {
     receiver: flume::Receiver<CoreReply>,
     credit: Option<Reservation>,
     /// Cancels the request. Set only for read-only requests.
@@ -29,7 +29,7 @@ pub struct PendingReply<'a> {
 impl<'a> PendingReply<'a> {
     /// Returns the message for a request and the handle to its reply. The credit is released only when the
     /// core has replied, even if the caller is gone, because the request occupies the mailbox until then.
-    pub fn for_request(
+    pub(crate) fn for_request(
         request: CoreRequest,
         credit: Reservation,
         cancelled: &'a CancelledWork,
@@ -43,7 +43,7 @@ impl<'a> PendingReply<'a> {
         )
     }
 
-    pub async fn wait(mut self) -> Result<CoreReply> {
+    pub(crate) async fn wait(mut self) -> Result<CoreReply> {
         let reply = self.receiver.recv_async().await.map_err(|_| Error::Closed);
         self.credit = None;
         reply
@@ -66,14 +66,14 @@ impl Drop for PendingReply<'_> {
 
 /// A mutating request on the caller's own core. The caller polls it inline; if the caller is dropped, a
 /// spawned task finishes it.
-pub struct RunToCompletion<'a> {
+pub(crate) struct RunToCompletion<'a> {
     work: Option<LocalFuture<CoreReply>>,
     priority: Priority,
     runtime: &'a Runtime,
 }
 
 impl<'a> RunToCompletion<'a> {
-    pub fn new(work: LocalFuture<CoreReply>, priority: Priority, runtime: &'a Runtime) -> Self {
+    pub(crate) fn new(work: LocalFuture<CoreReply>, priority: Priority, runtime: &'a Runtime) -> Self {
         Self { work: Some(work), priority, runtime }
     }
 }
@@ -102,7 +102,7 @@ impl Drop for RunToCompletion<'_> {
 }
 
 /// Runs a request and sends its reply. Stops early if a read-only request is cancelled.
-pub async fn serve_call(
+pub(crate) async fn serve_call(
     work: impl Future<Output = CoreReply>,
     reply: flume::Sender<CoreReply>,
     cancel: Option<flume::Receiver<()>>,

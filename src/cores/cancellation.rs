@@ -15,12 +15,12 @@ use futures_lite::future::or;
 pub struct CancelledWork(Rc<RefCell<Vec<flume::Sender<()>>>>);
 
 /// Creates a cancellation channel. The caller keeps the sender and the worker keeps the receiver.
-pub fn cancel_channel() -> (flume::Sender<()>, flume::Receiver<()>) {
+pub(crate) fn cancel_channel() -> (flume::Sender<()>, flume::Receiver<()>) {
     flume::bounded(1)
 }
 
 /// Runs `work` until it completes or is cancelled.
-pub async fn until_cancelled(work: impl Future<Output = ()>, cancel: flume::Receiver<()>) {
+pub(crate) async fn until_cancelled(work: impl Future<Output = ()>, cancel: flume::Receiver<()>) {
     let cancellation = async {
         let _ = cancel.recv_async().await;
     };
@@ -33,7 +33,7 @@ pub async fn until_cancelled(work: impl Future<Output = ()>, cancel: flume::Rece
 impl CancelledWork {
     /// Cancels a part and tracks it until it stops. Only the cancellation sender is retained, not the part's
     /// results.
-    pub fn add(&self, cancel_sender: &flume::Sender<()>) {
+    pub(crate) fn add(&self, cancel_sender: &flume::Sender<()>) {
         let _ = cancel_sender.try_send(());
         let mut parts = self.0.borrow_mut();
         // Prune here, because nothing waits for the parts of a disconnected client. Prune only at capacity,
@@ -45,7 +45,7 @@ impl CancelledWork {
     }
 
     /// Waits until all work cancelled so far has stopped.
-    pub async fn wait_stopped(&self) {
+    pub(crate) async fn wait_stopped(&self) {
         let parts = self.0.borrow().clone();
         for part in parts {
             // Once the channel is full, the send blocks until the receiver is dropped.
@@ -57,7 +57,7 @@ impl CancelledWork {
     }
 
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 }

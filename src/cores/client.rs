@@ -31,7 +31,7 @@ impl Cores {
     }
 
     /// Registers fields with the shard group's type authority core and returns their authoritative types.
-    pub async fn register_fields(
+    pub(crate) async fn register_fields(
         &self,
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
@@ -44,7 +44,7 @@ impl Cores {
     }
 
     /// Returns those of the requested fields that are already registered on this node, with their types.
-    pub async fn known_fields(
+    pub(crate) async fn known_fields(
         &self,
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
@@ -58,7 +58,7 @@ impl Cores {
 
     /// Frees a measurement's field types in a shard group on all cores. The type authority goes first,
     /// because other cores would otherwise fetch the types from it again.
-    pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+    pub(crate) async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let forget = |core| {
             self.execute(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
         };
@@ -68,7 +68,7 @@ impl Cores {
         join_all(others.map(forget).collect()).await.into_iter().collect()
     }
 
-    pub async fn catalog(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
+    pub(crate) async fn catalog(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
         match self.call(core, CoreRequest::Catalog(request)).await? {
             CoreReply::Catalog(reply) => reply,
             _ => Err(unexpected_reply()),
@@ -84,7 +84,7 @@ impl Cores {
     }
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
-    pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+    pub(crate) async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.call(core, CoreRequest::File(request)).await? {
             CoreReply::File(response) => response,
             _ => Err(unexpected_reply()),
@@ -93,7 +93,7 @@ impl Cores {
 
     /// Makes a core store hints, for all other owners, of the writes that it received from node `from` at or
     /// after HLC timestamp `since`. Returns the number of writes.
-    pub async fn re_replicate(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
+    pub(crate) async fn re_replicate(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
         match self.call(core, CoreRequest::ReReplicate { from, since }).await? {
             CoreReply::ReReplicated(count) => count,
             _ => Err(unexpected_reply()),
@@ -110,12 +110,12 @@ impl Cores {
 
     /// Sends a request to all other cores and waits for them. Errors are ignored, because the process exits
     /// if a core dies.
-    pub async fn broadcast(&self, request: impl Fn() -> CoreRequest) {
+    pub(crate) async fn broadcast(&self, request: impl Fn() -> CoreRequest) {
         let others = (0..self.count()).filter(|&core| core != self.this());
         let _ = join_all(others.map(|core| self.execute(core, request())).collect()).await;
     }
 
-    pub async fn stats(&self, core: usize) -> Result<CoreStats> {
+    pub(crate) async fn stats(&self, core: usize) -> Result<CoreStats> {
         match self.call(core, CoreRequest::Stats).await? {
             CoreReply::Stats(stats) => Ok(*stats),
             _ => Err(unexpected_reply()),
@@ -123,14 +123,14 @@ impl Cores {
     }
 
     /// Returns the queries that are running on a core.
-    pub async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
+    pub(crate) async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
         match self.call(core, CoreRequest::Queries).await? {
             CoreReply::Queries(queries) => Ok(queries),
             _ => Err(unexpected_reply()),
         }
     }
 
-    pub async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
+    pub(crate) async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
         match self.call(core, CoreRequest::KillQuery { id }).await? {
             CoreReply::Killed(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),
@@ -138,7 +138,7 @@ impl Cores {
     }
 
     /// Replaces a core's watches for late points. Returns the time ranges that the previous watches recorded.
-    pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
+    pub(crate) async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
             CoreReply::Late(marks) => Ok(marks),
             _ => Err(unexpected_reply()),
@@ -146,7 +146,7 @@ impl Cores {
     }
 
     /// Runs continuous queries as if the current time were `time`. An empty name matches everything.
-    pub async fn run_continuous_queries(
+    pub(crate) async fn run_continuous_queries(
         &self,
         database: String,
         name: String,
@@ -159,7 +159,7 @@ impl Cores {
     }
 
     /// Starts or stops counting requests per client on a core, and returns the counts so far.
-    pub async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
+    pub(crate) async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
         match self.call(core, CoreRequest::CountSenders(begin)).await? {
             CoreReply::Senders(counts) => Ok(counts),
             _ => Err(unexpected_reply()),
@@ -167,7 +167,7 @@ impl Cores {
     }
 
     /// Returns a core's tagged statistics.
-    pub async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
+    pub(crate) async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
         match self.call(core, CoreRequest::TaggedStats).await? {
             CoreReply::Tagged(stats) => Ok(stats),
             _ => Err(unexpected_reply()),
@@ -175,7 +175,7 @@ impl Cores {
     }
 
     /// Returns the cost statistics of the statements that a core coordinated.
-    pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
+    pub(crate) async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
         match self.call(core, CoreRequest::StatementStats).await? {
             CoreReply::Statements(stats) => Ok(stats),
             _ => Err(unexpected_reply()),
@@ -183,7 +183,7 @@ impl Cores {
     }
 
     /// Returns the node's history since `since_ms`. The node retains one hour.
-    pub async fn history(&self, since_ms: i64) -> Result<NodeHistory> {
+    pub(crate) async fn history(&self, since_ms: i64) -> Result<NodeHistory> {
         match self.call(0, CoreRequest::History { since_ms }).await? {
             CoreReply::History(history) => Ok(*history),
             _ => Err(unexpected_reply()),
@@ -191,7 +191,7 @@ impl Cores {
     }
 
     /// Returns the node's rejected lines, newest first. An empty name selects all databases.
-    pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
+    pub(crate) async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
         match self.call(0, CoreRequest::Rejects { database }).await? {
             CoreReply::Rejects(rejects) => rejects,
             _ => Err(unexpected_reply()),
@@ -200,7 +200,7 @@ impl Cores {
 
     /// Returns the problems that prevent this node from writing: at most one for the process and one per
     /// core.
-    pub async fn alerts(&self) -> Vec<String> {
+    pub(crate) async fn alerts(&self) -> Vec<String> {
         let checks = (0..self.count()).map(|core| async move {
             let check = self.execute(core, CoreRequest::CheckWritable);
             match self.runtime().timeout(HEALTH_CHECK_TIMEOUT, check).await {
@@ -214,7 +214,7 @@ impl Cores {
     }
 
     /// Returns statistics for the given shards of a core.
-    pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
+    pub(crate) async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
         match self.call(core, CoreRequest::ShardStats(shards)).await? {
             CoreReply::Shards(stats) => stats,
             _ => Err(unexpected_reply()),
@@ -231,7 +231,7 @@ impl Cores {
     }
 
     /// Returns the metadata leader, if this node knows one. The leader also runs cluster-wide tasks.
-    pub async fn leader(&self) -> Option<NodeId> {
+    pub(crate) async fn leader(&self) -> Option<NodeId> {
         match self.call(0, CoreRequest::Leader).await {
             Ok(CoreReply::Leader(leader)) => leader,
             _ => None,
@@ -239,7 +239,7 @@ impl Cores {
     }
 
     /// Returns whether this node is the leader and therefore runs cluster-wide tasks.
-    pub async fn is_leader(&self) -> bool {
+    pub(crate) async fn is_leader(&self) -> bool {
         self.leader().await == Some(NodeId(self.node()))
     }
 

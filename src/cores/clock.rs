@@ -15,7 +15,7 @@ use tidemark_runtime::Gauges;
 const NODE_BITS: u32 = 48;
 
 /// Returns the node that issued a version.
-pub fn node_of((_, node): Version) -> NodeId {
+pub(crate) fn node_of((_, node): Version) -> NodeId {
     NodeId(node & ((1 << NODE_BITS) - 1))
 }
 
@@ -30,7 +30,7 @@ pub(super) struct SharedClock {
 }
 
 impl SharedClock {
-    pub fn new(cores: usize) -> Self {
+    pub(crate) fn new(cores: usize) -> Self {
         Self { offsets: Gauges::new(cores), last_issued: Gauges::new(cores) }
     }
 }
@@ -43,21 +43,21 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
+    pub(crate) fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
         let clock = Self { shared, core, node };
         clock.observe(wall_ns.max(0) as u64, monotonic_ns);
         clock
     }
 
     /// Advances the clock so that all later timestamps are greater than `timestamp`.
-    pub fn observe(&self, clock: u64, monotonic_ns: u64) {
+    pub(crate) fn observe(&self, clock: u64, monotonic_ns: u64) {
         if clock >= self.now(monotonic_ns) {
             self.shared.offsets.set(self.core, clock.saturating_add(1).saturating_sub(monotonic_ns));
         }
     }
 
     /// Issues a version greater than any that this node issued before.
-    pub fn next(&self, monotonic_ns: u64) -> Version {
+    pub(crate) fn next(&self, monotonic_ns: u64) -> Version {
         let clock = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
         self.shared.last_issued.set(self.core, clock);
         (clock, (self.core as u64) << NODE_BITS | self.node)

@@ -80,15 +80,15 @@ counters! {
     udp_points: "points received over UDP",
 }
 
-pub fn add(counter: &Cell<u64>, amount: u64) {
+pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get().wrapping_add(amount));
 }
 
 /// Increments a gauge, and decrements it on drop.
-pub struct GaugeGuard<'a>(&'a Cell<u64>);
+pub(crate) struct GaugeGuard<'a>(&'a Cell<u64>);
 
 impl<'a> GaugeGuard<'a> {
-    pub fn new(counter: &'a Cell<u64>) -> Self {
+    pub(crate) fn new(counter: &'a Cell<u64>) -> Self {
         add(counter, 1);
         Self(counter)
     }

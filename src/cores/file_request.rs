@@ -37,7 +37,7 @@ pub enum FileRequest {
 pub(super) const READ_BYTES_MAX: u64 = 4 << 20;
 
 impl FileRequest {
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Put { bytes, .. } => bytes.len() as u64,
             Self::Read { length, .. } => (*length).min(READ_BYTES_MAX),

@@ -120,12 +120,12 @@ impl Cores {
         self.0.write_timeout
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.mailboxes.len()
     }
 
     /// Returns this core's index.
-    pub fn this(&self) -> usize {
+    pub(crate) fn this(&self) -> usize {
         self.0.this
     }
 
@@ -133,22 +133,22 @@ impl Cores {
         &self.0.runtime
     }
 
-    pub fn counters(&self) -> &Counters {
+    pub(crate) fn counters(&self) -> &Counters {
         &self.0.counters
     }
 
-    pub fn connections(&self) -> &Gauges {
+    pub(crate) fn connections(&self) -> &Gauges {
         &self.0.gauges.connections
     }
 
     /// Returns each core's most recent count of idle connections.
-    pub fn idle_connections(&self) -> &Gauges {
+    pub(crate) fn idle_connections(&self) -> &Gauges {
         &self.0.gauges.idle_connections
     }
 
     /// Returns a counter that grows with every acknowledged change to series, fields or tag keys on any core.
     /// It starts at a random value, because other nodes remember it across restarts of this node.
-    pub fn schema_changes(&self) -> u64 {
+    pub(crate) fn schema_changes(&self) -> u64 {
         self.0.gauges.schema_changes.sum()
     }
 
@@ -157,7 +157,7 @@ impl Cores {
     }
 
     /// Returns the number of running queries on each core.
-    pub fn query_counts(&self) -> &Gauges {
+    pub(crate) fn query_counts(&self) -> &Gauges {
         &self.0.gauges.queries
     }
 
@@ -177,18 +177,18 @@ impl Cores {
     }
 
     /// Advances the HLC so that all later versions have a timestamp greater than `timestamp`.
-    pub fn observe_timestamp(&self, clock: u64) {
+    pub(crate) fn observe_timestamp(&self, clock: u64) {
         self.0.clock.observe(clock, self.0.runtime.monotonic_ns());
     }
 
     /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
     /// whole node.
-    pub fn record_start(&self) {
+    pub(crate) fn record_start(&self) {
         self.0.gauges.started.set(0, self.version().0);
     }
 
     /// Returns the HLC timestamp of the previous incarnation's last write on this core.
-    pub fn replayed_clock(&self) -> u64 {
+    pub(crate) fn replayed_clock(&self) -> u64 {
         self.0.replayed_clock.get()
     }
 
@@ -203,17 +203,17 @@ impl Cores {
 
     /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
     /// `cluster/meta/clock_sync.rs`.
-    pub fn hlc_upper_bound(&self) -> u64 {
+    pub(crate) fn hlc_upper_bound(&self) -> u64 {
         self.0.gauges.hlc_upper_bound.max()
     }
 
-    pub fn set_hlc_upper_bound(&self, clock: u64) {
+    pub(crate) fn set_hlc_upper_bound(&self, clock: u64) {
         self.0.gauges.hlc_upper_bound.set(0, clock);
     }
 
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being
     /// replicated.
-    pub fn in_flight(&self) -> &InFlightWrites {
+    pub(crate) fn in_flight(&self) -> &InFlightWrites {
         &self.0.in_flight
     }
 
@@ -274,13 +274,13 @@ impl Cores {
 
     /// Returns this core's field type cache, used to validate batches before they leave the node. Returns
     /// `None` during startup.
-    pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
+    pub(crate) fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(self.0.handler.get()?.field_types())
     }
 
     /// Wakes the other cores that took part in the last scan. Called before a new query is parsed, because
     /// consecutive queries tend to need the same cores.
-    pub fn prewake_scan_cores(&self) {
+    pub(crate) fn prewake_scan_cores(&self) {
         if self.0.runtime.is_lightly_loaded() {
             for core in self.0.last_scan_cores.borrow().iter() {
                 // If the core is gone, the scan itself reports the error.
@@ -291,7 +291,7 @@ impl Cores {
 
     /// Starts concurrent scans on several cores. `is_entire_query` means that no other node takes part. In
     /// that case a single scan on this core is pulled on demand; otherwise scans run ahead of the consumer.
-    pub async fn scan(
+    pub(crate) async fn scan(
         &self,
         requests: Vec<(usize, ScanRequest)>,
         is_entire_query: bool,
@@ -331,23 +331,23 @@ impl Cores {
 
     /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
     /// statements' cancellations.
-    pub fn for_statement(&self) -> Self {
+    pub(crate) fn for_statement(&self) -> Self {
         Self(Rc::clone(&self.0), CancelledWork::default())
     }
 
     /// Waits until the scans and requests cancelled through this handle have released their memory.
-    pub async fn wait_for_cancelled(&self) {
+    pub(crate) async fn wait_for_cancelled(&self) {
         self.1.wait_stopped().await;
     }
 
     /// Transfers a connection to another core. The caller must update both cores' connection counts.
-    pub fn hand_over(&self, core: usize, connection: Accepted) {
+    pub(crate) fn hand_over(&self, core: usize, connection: Accepted) {
         // A closed mailbox means that the server is shutting down, so the connection is just closed.
         let _ = self.0.mailboxes[core].send(Message::Connection(connection));
     }
 
     /// Maps each live shard on this node to its core.
-    pub fn placements(&self, data: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
+    pub(crate) fn placements(&self, data: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
         let owned = data.shards_of(NodeId(self.node()));
         owned.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
     }

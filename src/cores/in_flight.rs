@@ -22,21 +22,21 @@ struct Inner {
 impl InFlightWrites {
     /// Marks a version as in flight to `node` until the guard is dropped. Call this without yielding after
     /// the version is issued, or the watermark could pass it.
-    pub fn begin(&self, node: NodeId, (clock, _): Version) -> InFlightGuard {
+    pub(crate) fn begin(&self, node: NodeId, (clock, _): Version) -> InFlightGuard {
         let entry = (clock, self.0.next_id.replace(self.0.next_id.get() + 1));
         self.0.clocks.borrow_mut().entry(node).or_default().insert(entry);
         InFlightGuard { tracker: self.clone(), node, entry }
     }
 
     /// Returns the oldest in-flight HLC timestamp per destination node.
-    pub fn oldest(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn oldest(&self) -> BTreeMap<NodeId, u64> {
         let clocks = self.0.clocks.borrow();
         clocks.iter().filter_map(|(node, clocks)| Some((*node, clocks.first()?.0))).collect()
     }
 }
 
 /// See [`InFlightWrites::begin`].
-pub struct InFlightGuard {
+pub(crate) struct InFlightGuard {
     tracker: InFlightWrites,
     node: NodeId,
     entry: (u64, u64),
@@ -80,14 +80,14 @@ pub struct GapClocks {
 binary_struct!(GapClocks { since, versions_from });
 
 impl GapClocks {
-    pub fn record_gap(&mut self, node: NodeId, clock: u64) {
+    pub(crate) fn record_gap(&mut self, node: NodeId, clock: u64) {
         match self.since.iter_mut().find(|(known, _)| *known == node) {
             Some((_, since)) => *since = clock.min(*since),
             None => self.since.push((node, clock)),
         }
     }
 
-    pub fn need_versions_from(&mut self, clock: u64) {
+    pub(crate) fn need_versions_from(&mut self, clock: u64) {
         self.versions_from = Some(self.versions_from.map_or(clock, |known| known.min(clock)));
     }
 
@@ -100,7 +100,7 @@ impl GapClocks {
 
 impl PendingReplication {
     /// Combines the state of two cores.
-    pub fn merge(mut self, other: Self) -> Self {
+    pub(crate) fn merge(mut self, other: Self) -> Self {
         self.clock = self.clock.min(other.clock);
         self.settled = self.settled.min(other.settled);
         for (node, clock) in other.oldest_pending {
@@ -115,7 +115,7 @@ impl PendingReplication {
         self
     }
 
-    pub fn add_pending(&mut self, node: NodeId, clock: u64) {
+    pub(crate) fn add_pending(&mut self, node: NodeId, clock: u64) {
         let oldest_pending = self.oldest_pending.entry(node).or_insert(clock);
         *oldest_pending = clock.min(*oldest_pending);
     }
@@ -161,15 +161,15 @@ pub struct ClusterProgress {
 
 impl ClusterProgress {
     /// The maximum value of [`staleness_of`](Self::staleness_of).
-    pub const MAX_STALENESS: u64 = 2;
+    pub(crate) const MAX_STALENESS: u64 = 2;
 
-    pub fn is_behind(&self, node: NodeId) -> bool {
+    pub(crate) fn is_behind(&self, node: NodeId) -> bool {
         self.behind.contains(&node)
     }
 
     /// Ranks how stale a node may be: 0 if it is up to date, 1 if it may miss a few recent writes, and 2 if
     /// it may miss all writes from its downtime.
-    pub fn staleness_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn staleness_of(&self, node: NodeId) -> u64 {
         u64::from(self.is_behind(node)) * (1 + u64::from(self.recovering.contains(&node)))
     }
 }

@@ -49,12 +49,12 @@ impl MeshEndpoint {
     }
 
     /// Returns this core's index.
-    pub fn core(&self) -> usize {
+    pub(crate) fn core(&self) -> usize {
         self.core
     }
 
     /// Returns the number of cores.
-    pub fn cores(&self) -> usize {
+    pub(crate) fn cores(&self) -> usize {
         self.senders.len()
     }
 }

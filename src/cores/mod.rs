@@ -14,14 +14,14 @@ mod calls;
 mod cancellation;
 mod client;
 mod clock;
-pub mod counters;
+pub(crate) mod counters;
 mod file_request;
 mod handle;
-pub mod in_flight;
+pub(crate) mod in_flight;
 mod mesh;
 mod message;
-pub mod placement;
-pub mod request;
+pub(crate) mod placement;
+pub(crate) mod request;
 mod scans;
 pub mod serve;
 pub mod start;
@@ -35,8 +35,9 @@ pub use request::{
     CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementExample, StatementStats, TaggedStats, Warning,
 };
-pub use scans::{PulledScan, ScanBatch, ScanStream};
-pub use serve::digest::DigestStatus;
+pub use scans::ScanStream;
+pub(crate) use scans::{PulledScan, ScanBatch};
+pub(crate) use serve::digest::DigestStatus;
 
 #[cfg(test)]
 mod tests;

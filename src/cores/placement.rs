@@ -6,11 +6,11 @@
 use tidemark_engine::model::ShardGroupId;
 
 /// Returns the core for a shard, given the slot assigned to its owner. See `meta::shard_group::assign_slots`.
-pub fn core_of(slot: u64, cores: usize) -> usize {
+pub(crate) fn core_of(slot: u64, cores: usize) -> usize {
     (slot % cores as u64) as usize
 }
 
 /// Returns the core that decides a shard group's field types, or that stores another node's decisions.
-pub fn type_authority_core(group: ShardGroupId, cores: usize) -> usize {
+pub(crate) fn type_authority_core(group: ShardGroupId, cores: usize) -> usize {
     (group.0 % cores as u64) as usize
 }

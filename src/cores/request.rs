@@ -243,7 +243,7 @@ pub enum CoreReply {
 
 impl CoreRequest {
     /// Returns the priority at which the request is served.
-    pub fn priority(&self) -> Priority {
+    pub(crate) fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
             Self::Catalog(_) | Self::ShardStats(_) => Priority::Query,
@@ -277,13 +277,13 @@ impl CoreRequest {
     }
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
-    pub fn is_cancellable_read(&self) -> bool {
+    pub(crate) fn is_cancellable_read(&self) -> bool {
         matches!(self, Self::Catalog(_) | Self::ShardStats(_))
     }
 
     /// Returns the mailbox credit that the request and its reply need. `None` marks a small, rare request
     /// that must get through even when data fills the mailbox.
-    pub fn bytes(&self) -> Option<u64> {
+    pub(crate) fn bytes(&self) -> Option<u64> {
         let body: u64 = match self {
             Self::Write { writes } => {
                 writes.iter().map(|write| write.batch.as_bytes().len() as u64 + 64).sum()

@@ -15,7 +15,7 @@ const BATCHES_AHEAD: usize = 2;
 const SCAN_BATCH_BYTES: u64 = 64 << 10;
 
 /// Scan chunks that are sent in one message.
-pub struct ScanBatch {
+pub(crate) struct ScanBatch {
     pub chunks: Vec<ScanChunk>,
     pub is_last: bool,
     /// The scan's peak memory use so far.
@@ -23,7 +23,7 @@ pub struct ScanBatch {
 }
 
 /// A scan that produces or fetches its chunks on demand.
-pub trait PulledScan {
+pub(crate) trait PulledScan {
     fn peak_bytes(&self) -> u64;
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>>;
 }
@@ -58,7 +58,7 @@ impl Drop for ChannelSource {
 }
 
 impl ScanStream {
-    pub fn pulled(scan: Box<dyn PulledScan>) -> Self {
+    pub(crate) fn pulled(scan: Box<dyn PulledScan>) -> Self {
         Self(Source::Pulled(scan))
     }
 
@@ -91,7 +91,7 @@ impl ScanStream {
     }
 
     /// Returns the scan's last reported peak memory use.
-    pub fn peak_bytes(&self) -> u64 {
+    pub(crate) fn peak_bytes(&self) -> u64 {
         match &self.0 {
             Source::Pulled(scan) => scan.peak_bytes(),
             Source::Channel(source) => source.peak_bytes,
@@ -99,14 +99,14 @@ impl ScanStream {
     }
 
     /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
-    pub async fn next_batch(&mut self) -> Result<ScanBatch> {
+    pub(crate) async fn next_batch(&mut self) -> Result<ScanBatch> {
         match &mut self.0 {
             Source::Pulled(scan) => next_batch(&mut **scan).await,
             Source::Channel(source) => source.next_batch().await,
         }
     }
 
-    pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<ScanChunk>> {
         match &mut self.0 {
             Source::Pulled(scan) => scan.next().await,
             Source::Channel(source) => source.next().await,
@@ -115,7 +115,7 @@ impl ScanStream {
 }
 
 /// Collects the next batch of chunks from a scan.
-pub async fn next_batch(scan: &mut dyn PulledScan) -> Result<ScanBatch> {
+pub(crate) async fn next_batch(scan: &mut dyn PulledScan) -> Result<ScanBatch> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
     while !is_last && bytes < SCAN_BATCH_BYTES {
         match scan.next().await? {

@@ -140,7 +140,7 @@ impl BarrierController {
 
 impl StartupBarrier {
     /// Waits for all other cores. Fails if one of them has exited.
-    pub async fn wait(&self, core: usize) -> Result<()> {
+    pub(crate) async fn wait(&self, core: usize) -> Result<()> {
         self.arrived.send(Ok(core)).map_err(|_| Error::Closed)?;
         self.release.recv_async().await.map_err(|_| Error::Closed)
     }
@@ -167,7 +167,7 @@ pub struct Core<D: Disk> {
 
 /// Runs startup steps 1 and 2. Only core 0 passes `bootstrap`, which holds the meta store and the initial
 /// state.
-pub async fn open<D: Disk>(
+pub(crate) async fn open<D: Disk>(
     runtime: Runtime,
     disk: D,
     setup: CoreSetup,

@@ -12,14 +12,14 @@ use super::{Head, Parameters};
 
 /// Queues lines for the writer thread. If the queue is full, lines are dropped so that requests never wait.
 #[derive(Clone)]
-pub struct AccessLog {
+pub(crate) struct AccessLog {
     lines: flume::Sender<String>,
     /// Status patterns to log, such as "4xx" or "401". If empty, all requests are logged.
     filters: Vec<String>,
 }
 
 impl AccessLog {
-    pub fn new(lines: flume::Sender<String>, config: &tidemark_config::Http) -> Self {
+    pub(crate) fn new(lines: flume::Sender<String>, config: &tidemark_config::Http) -> Self {
         Self { lines, filters: config.access_log_status_filters.clone() }
     }
 

@@ -20,12 +20,12 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    pub fn header(&self, name: HeaderName) -> &str {
+    pub(crate) fn header(&self, name: HeaderName) -> &str {
         self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     /// Returns the response format that the client requested.
-    pub fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> Format {
         match Format::from_accept(self.header(header::ACCEPT)) {
             // As in InfluxDB, `pretty` is read only from the URL.
             Format::Json { .. } => Format::Json { pretty: self.parameters.is_true("pretty") },

@@ -7,7 +7,7 @@
 //! and the executor are built: the server passes them in as [`HttpDependencies`].
 
 mod access_log;
-pub mod auth;
+pub(crate) mod auth;
 mod console;
 mod continuous_query;
 mod credentials;
@@ -21,15 +21,15 @@ mod query;
 mod reject_watch;
 mod rejects;
 mod reply;
-pub mod request_track;
+pub(crate) mod request_track;
 mod router;
 mod state;
 mod throttle;
 mod transfer;
 mod write;
 
-pub use access_log::AccessLog;
+pub(crate) use access_log::AccessLog;
 pub(crate) use head::Head;
-pub use parameters::Parameters;
+pub(crate) use parameters::Parameters;
 pub use reply::INFLUXDB_VERSION;
-pub use state::{Http, HttpDependencies};
+pub(crate) use state::{Http, HttpDependencies};

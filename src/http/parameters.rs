@@ -5,7 +5,7 @@ use crate::error::ApiError;
 /// Boolean safety parameters. An invalid value is an error instead of being ignored. See
 /// [`Parameters::is_enabled`].
 #[derive(Debug, Clone, Copy)]
-pub enum Safeguard {
+pub(crate) enum Safeguard {
     /// Rejects statements that change data or metadata.
     ReadOnly,
     /// Escapes CSV values that a spreadsheet would evaluate as formulas.
@@ -25,10 +25,10 @@ impl Safeguard {
 
 /// Parameters in order of appearance. Form fields precede the query string, so they take precedence.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Parameters(Vec<(String, String)>);
+pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    pub fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // Ignore malformed pairs, as Go does. Keep a malformed safety parameter so that `is_enabled`
@@ -41,22 +41,22 @@ impl Parameters {
     }
 
     /// Returns the first value of `name`, or an empty string.
-    pub fn get(&self, name: &str) -> &str {
+    pub(crate) fn get(&self, name: &str) -> &str {
         self.find(name).unwrap_or_default()
     }
 
-    pub fn find(&self, name: &str) -> Option<&str> {
+    pub(crate) fn find(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns whether the first value of `name` is "true".
-    pub fn is_true(&self, name: &str) -> bool {
+    pub(crate) fn is_true(&self, name: &str) -> bool {
         self.get(name) == "true"
     }
 
     /// Returns whether any value of a safety parameter is true, in the URL or in the form. A value that is
     /// not a boolean is an error, because ignoring it would silently leave the protection off.
-    pub fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
+    pub(crate) fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
         let name = safeguard.name();
         let mut values = self.iter().filter(|(key, _)| *key == name);
         values.try_fold(false, |is_on, (_, value)| match value.to_ascii_lowercase().as_str() {
@@ -67,16 +67,16 @@ impl Parameters {
     }
 
     /// Inserts `others` at the front, so that they take precedence.
-    pub fn prepend(&mut self, mut others: Self) {
+    pub(crate) fn prepend(&mut self, mut others: Self) {
         others.0.append(&mut self.0);
         self.0 = others.0;
     }
 
-    pub fn push(&mut self, name: &str, value: String) {
+    pub(crate) fn push(&mut self, name: &str, value: String) {
         self.0.push((name.to_owned(), value));
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 }
@@ -90,7 +90,7 @@ fn has_valid_escapes(text: &str) -> bool {
 }
 
 /// Decodes `%41` and `+`. Invalid escapes are left unchanged, and invalid UTF-8 becomes U+FFFD.
-pub fn decode(text: &str) -> String {
+pub(crate) fn decode(text: &str) -> String {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return text.to_owned();
     }

@@ -18,16 +18,16 @@ const DATABASES_MAX: usize = 1_000;
 /// Databases with recent rejections, and when each watch expires (monotonic ns). All cores watch the same
 /// databases, because the next body may arrive on any of them.
 #[derive(Default)]
-pub struct RejectWatch(RefCell<HashMap<String, u64>>);
+pub(crate) struct RejectWatch(RefCell<HashMap<String, u64>>);
 
 impl RejectWatch {
-    pub fn covers(&self, database: &str, now_ns: u64) -> bool {
+    pub(crate) fn covers(&self, database: &str, now_ns: u64) -> bool {
         self.0.borrow().get(database).is_some_and(|until| now_ns < *until)
     }
 
     /// Starts or renews a watch. Returns `false` if it was renewed recently or too many databases are
     /// watched.
-    pub fn begin(&self, database: &str, now_ns: u64) -> bool {
+    pub(crate) fn begin(&self, database: &str, now_ns: u64) -> bool {
         let mut databases = self.0.borrow_mut();
         let until = now_ns + WATCH_DURATION.as_nanos() as u64;
         if databases.get(database).is_some_and(|expiry| until <= *expiry) {

@@ -17,7 +17,7 @@ impl Http {
     }
 
     /// Watches `database` after a rejection on any core. Returns whether the watch was started or renewed.
-    pub fn watch_rejects(&self, database: &str) -> bool {
+    pub(crate) fn watch_rejects(&self, database: &str) -> bool {
         self.reject_watch.begin(database, self.cores.runtime().monotonic_ns())
     }
 

@@ -13,8 +13,8 @@ pub use tidemark_influxql::INFLUXDB_VERSION;
 /// Maximum length of the message in the `X-Influxdb-Error` header.
 const ERROR_HEADER_BYTES_MAX: usize = 1024;
 
-pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
-pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 const VERSION: HeaderName = HeaderName::from_static("x-influxdb-version");
 const BUILD: HeaderName = HeaderName::from_static("x-influxdb-build");
@@ -23,7 +23,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Builds a response with a buffered body.
-pub fn with_body(
+pub(crate) fn with_body(
     status: u16,
     content_type: HeaderValue,
     body: impl Into<bytes::Bytes>,
@@ -35,7 +35,7 @@ pub fn with_body(
 }
 
 /// Builds a 204 response. It has a `Content-Type` to match InfluxDB.
-pub fn no_content() -> Response<ResponseBody> {
+pub(crate) fn no_content() -> Response<ResponseBody> {
     let mut reply = Response::new(ResponseBody::empty());
     *reply.status_mut() = StatusCode::NO_CONTENT;
     reply.headers_mut().insert(header::CONTENT_TYPE, JSON);
@@ -43,7 +43,7 @@ pub fn no_content() -> Response<ResponseBody> {
 }
 
 /// Builds a plain-text error, as used for unknown paths and methods.
-pub fn text_error(status: u16, text: &'static str) -> Response<ResponseBody> {
+pub(crate) fn text_error(status: u16, text: &'static str) -> Response<ResponseBody> {
     let mut reply = with_body(status, TEXT, text);
     reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     reply
@@ -51,7 +51,7 @@ pub fn text_error(status: u16, text: &'static str) -> Response<ResponseBody> {
 
 /// Builds an error in the requested format and repeats the message in a header. A 401 carries the realm
 /// instead.
-pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<ResponseBody> {
+pub(crate) fn error(error: &ApiError, realm: &str, format: Format) -> Response<ResponseBody> {
     let content_type = HeaderValue::from_static(format.content_type());
     let mut reply = with_body(error.status, content_type, encode::error_body(format, &error.text));
     let headers = reply.headers_mut();
@@ -77,7 +77,7 @@ pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<Response
 }
 
 /// Adds the headers that every response has.
-pub fn add_common(headers: &mut HeaderMap, request_id: &HeaderValue) {
+pub(crate) fn add_common(headers: &mut HeaderMap, request_id: &HeaderValue) {
     headers.insert(REQUEST_ID, request_id.clone());
     headers.insert(X_REQUEST_ID, request_id.clone());
     headers.insert(VERSION, HeaderValue::from_static(INFLUXDB_VERSION));
@@ -85,7 +85,7 @@ pub fn add_common(headers: &mut HeaderMap, request_id: &HeaderValue) {
 }
 
 /// Adds the CORS headers that let pages from `origin` read the response.
-pub fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
+pub(crate) fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -105,7 +105,7 @@ pub fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
 }
 
 /// Returns the client's request ID, or generates one formatted as a version 1 UUID.
-pub fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue {
+pub(crate) fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue {
     let supplied = headers.get(X_REQUEST_ID).or_else(|| headers.get(REQUEST_ID));
     if let Some(supplied) = supplied.filter(|supplied| !supplied.is_empty()) {
         return supplied.clone();

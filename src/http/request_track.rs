@@ -12,7 +12,7 @@ const SENDERS_MAX: usize = 10_000;
 
 /// One per core.
 #[derive(Default)]
-pub struct RequestTracker {
+pub(crate) struct RequestTracker {
     sessions: Cell<u32>,
     /// Per sender ("user:address"): writes, queries.
     counts: RefCell<BTreeMap<String, (u64, u64)>>,
@@ -20,7 +20,7 @@ pub struct RequestTracker {
 
 impl RequestTracker {
     /// Counts a request if a tracking session is active.
-    pub fn record(&self, sender: impl FnOnce() -> String, is_write: bool) {
+    pub(crate) fn record(&self, sender: impl FnOnce() -> String, is_write: bool) {
         if self.sessions.get() == 0 {
             return;
         }
@@ -34,7 +34,7 @@ impl RequestTracker {
     }
 
     /// Begins or ends a session, and returns the counts so far.
-    pub fn count(&self, begin: bool) -> Vec<SenderCount> {
+    pub(crate) fn count(&self, begin: bool) -> Vec<SenderCount> {
         let current = self.counts.borrow();
         let counts = current.iter().map(|(who, (writes, queries))| SenderCount {
             client: who.clone(),
@@ -53,14 +53,14 @@ impl RequestTracker {
 }
 
 /// A tracking session on all cores. Dropping it ends the session.
-pub struct TrackingSession {
+pub(crate) struct TrackingSession {
     cores: Cores,
     before: Vec<Vec<SenderCount>>,
     is_ended: bool,
 }
 
 impl TrackingSession {
-    pub async fn begin(cores: &Cores) -> Self {
+    pub(crate) async fn begin(cores: &Cores) -> Self {
         let mut counting = Self { cores: cores.clone(), before: Vec::new(), is_ended: false };
         for core in 0..cores.count() {
             counting.before.push(cores.count_senders(core, true).await.unwrap_or_default());
@@ -69,7 +69,7 @@ impl TrackingSession {
     }
 
     /// Ends the session and returns the requests counted since it began.
-    pub async fn end(mut self) -> BTreeMap<String, (u64, u64)> {
+    pub(crate) async fn end(mut self) -> BTreeMap<String, (u64, u64)> {
         let mut all = BTreeMap::<String, (u64, u64)>::new();
         self.is_ended = true;
         for (core, before) in self.before.iter().enumerate() {

@@ -106,7 +106,7 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
 impl Http {
     /// Serves a connection until it closes. Each request sets `priority`, which selects the connection's task
     /// queue.
-    pub async fn serve(self: &Rc<Self>, stream: BoxStream, priority: &Cell<Priority>) {
+    pub(crate) async fn serve(self: &Rc<Self>, stream: BoxStream, priority: &Cell<Priority>) {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {

@@ -17,7 +17,7 @@ use crate::statement::executor::Executor;
 use crate::write::{WriteBackend, Writer};
 
 /// The services that the HTTP API uses. The server builds them and shares them with the other listeners.
-pub struct HttpDependencies {
+pub(crate) struct HttpDependencies {
     pub cores: Cores,
     pub config: Rc<Config>,
     pub writer: Rc<Writer<WriteBackend>>,
@@ -28,7 +28,7 @@ pub struct HttpDependencies {
 }
 
 /// The HTTP service of one core.
-pub struct Http {
+pub(crate) struct Http {
     pub(super) cores: Cores,
     pub(super) config: Rc<Config>,
     pub(super) connections: Connections,
@@ -48,7 +48,7 @@ pub struct Http {
 }
 
 impl Http {
-    pub fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
+    pub(crate) fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
         let HttpDependencies { cores, config, writer, executor, credentials, connections, bodies } =
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {

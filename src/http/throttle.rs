@@ -11,7 +11,7 @@ use tidemark_runtime::Runtime;
 
 use crate::error::ApiError;
 
-pub struct Throttle {
+pub(crate) struct Throttle {
     /// Permits for concurrent writes, or `None` for no limit.
     permits: Option<Pool>,
     waiting_max: u64,
@@ -20,7 +20,7 @@ pub struct Throttle {
 }
 
 /// Permission to run one write, released on drop.
-pub struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
+pub(crate) struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
 
 struct Waiting(Rc<Cell<u64>>);
 
@@ -31,7 +31,7 @@ impl Drop for Waiting {
 }
 
 impl Throttle {
-    pub fn new(config: &tidemark_config::Http, cores: usize) -> Self {
+    pub(crate) fn new(config: &tidemark_config::Http, cores: usize) -> Self {
         let share = |total: u64| total.div_ceil(cores.max(1) as u64);
         let permits = share(config.max_concurrent_write_limit);
         Self {
@@ -43,7 +43,7 @@ impl Throttle {
     }
 
     /// Waits for a permit. Fails if the queue is full or the wait times out.
-    pub async fn acquire(&self, runtime: &Runtime) -> Result<WritePermit, ApiError> {
+    pub(crate) async fn acquire(&self, runtime: &Runtime) -> Result<WritePermit, ApiError> {
         let Some(permits) = &self.permits else { return Ok(WritePermit(None)) };
         if let Ok(permit) = permits.try_reserve(1) {
             return Ok(WritePermit(Some(permit)));

@@ -3,15 +3,15 @@
 pub const MICROSECOND: i64 = 1_000;
 pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
 pub const SECOND: i64 = 1_000 * MILLISECOND;
-pub const MINUTE: i64 = 60 * SECOND;
-pub const HOUR: i64 = 60 * MINUTE;
-pub const DAY: i64 = 24 * HOUR;
-pub const WEEK: i64 = 7 * DAY;
+pub(crate) const MINUTE: i64 = 60 * SECOND;
+pub(crate) const HOUR: i64 = 60 * MINUTE;
+pub(crate) const DAY: i64 = 24 * HOUR;
+pub(crate) const WEEK: i64 = 7 * DAY;
 
 const INVALID: &str = "invalid duration";
 
 /// Parses a duration into nanoseconds. Error messages match InfluxDB's.
-pub fn parse_duration(text: &str) -> Result<i64, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text),
@@ -48,7 +48,7 @@ const UNITS: [(&str, i64); 9] = [
 ];
 
 /// Formats a duration in the largest unit that divides it evenly: `90m`, `2w`, `0s`.
-pub fn format_duration(nanoseconds: i64) -> String {
+pub(crate) fn format_duration(nanoseconds: i64) -> String {
     if nanoseconds == 0 {
         return "0s".into();
     }

@@ -57,7 +57,7 @@ impl Regex {
 }
 
 /// Compiles an InfluxQL pattern. Error messages match Go's.
-pub fn compile(pattern: &str) -> Result<Pattern, String> {
+pub(crate) fn compile(pattern: &str) -> Result<Pattern, String> {
     if let Some(literals) = parse_literals(pattern) {
         return Ok(Pattern::Literals(literals.into_iter().map(String::into_bytes).collect()));
     }

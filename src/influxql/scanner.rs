@@ -10,7 +10,7 @@
 
 use super::token::{Lexeme, Position, Token};
 
-pub struct Scanner<'a> {
+pub(crate) struct Scanner<'a> {
     text: &'a str,
     at: usize,
     /// Position of the next character.
@@ -21,27 +21,27 @@ pub struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    pub fn new(text: &'a str) -> Self {
+    pub(crate) fn new(text: &'a str) -> Self {
         Self { text, at: 0, position: Position::default(), last: Position::default(), end_was_read: false }
     }
 
     /// Returns the number of bytes consumed.
-    pub fn offset(&self) -> usize {
+    pub(crate) fn offset(&self) -> usize {
         self.at
     }
 
-    pub fn peek(&self) -> Option<char> {
+    pub(crate) fn peek(&self) -> Option<char> {
         let char = self.text[self.at..].chars().next()?;
         Some(if char == '\r' { '\n' } else { char })
     }
 
     /// Returns whether the remaining input starts with `text`.
-    pub fn starts_with(&self, text: &str) -> bool {
+    pub(crate) fn starts_with(&self, text: &str) -> bool {
         self.text[self.at..].starts_with(text)
     }
 
     /// Consumes a character. Returns `None` at EOF, and advances the position the first time it does.
-    pub fn read(&mut self) -> Option<char> {
+    pub(crate) fn read(&mut self) -> Option<char> {
         self.last = self.position;
         let Some(char) = self.peek() else {
             if !self.end_was_read {
@@ -71,7 +71,7 @@ impl<'a> Scanner<'a> {
         found
     }
 
-    pub fn scan(&mut self) -> Lexeme {
+    pub(crate) fn scan(&mut self) -> Lexeme {
         let position = self.position;
         let token = match self.peek() {
             None => {
@@ -254,7 +254,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Scans a regex, starting at its opening slash. Unescapes `\/` and leaves other escapes unchanged.
-    pub fn scan_regex(&mut self) -> Lexeme {
+    pub(crate) fn scan_regex(&mut self) -> Lexeme {
         let position = self.last;
         let bad = Lexeme { token: Token::BadRegex, position, text: String::new() };
         if self.read() != Some('/') {
@@ -272,15 +272,15 @@ impl<'a> Scanner<'a> {
     }
 }
 
-pub fn is_space(char: char) -> bool {
+pub(crate) fn is_space(char: char) -> bool {
     matches!(char, ' ' | '\t' | '\n')
 }
 
-pub fn is_name_start(char: char) -> bool {
+pub(crate) fn is_name_start(char: char) -> bool {
     char.is_ascii_alphabetic() || char == '_'
 }
 
-pub fn is_name_char(char: char) -> bool {
+pub(crate) fn is_name_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || char == '_'
 }
 

@@ -6,14 +6,14 @@ use super::ast::BinaryOp;
 
 /// A zero-based line and column. Error messages show them one-based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Position {
+pub(crate) struct Position {
     pub line: u32,
     pub char: u32,
 }
 
 /// A token with its position and text.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Lexeme {
+pub(crate) struct Lexeme {
     pub token: Token,
     pub position: Position,
     /// The unescaped content of names, strings, numbers, durations and regexes; empty for keywords and
@@ -23,7 +23,7 @@ pub struct Lexeme {
 
 impl Lexeme {
     /// Returns the text that follows `found` in an error message.
-    pub fn found(&self) -> &str {
+    pub(crate) fn found(&self) -> &str {
         if self.text.is_empty() { self.token.name() } else { &self.text }
     }
 }
@@ -178,7 +178,7 @@ tokens! {
 
 impl Token {
     /// Looks up a keyword, ignoring case.
-    pub fn keyword(word: &str) -> Option<Self> {
+    pub(crate) fn keyword(word: &str) -> Option<Self> {
         static BY_NAME: LazyLock<Vec<(&str, Token)>> = LazyLock::new(|| {
             let mut keywords = KEYWORDS.to_vec();
             keywords.sort_unstable_by_key(|(name, _)| *name);
@@ -190,7 +190,7 @@ impl Token {
         found.ok().map(|at| BY_NAME[at].1)
     }
 
-    pub fn operator(self) -> Option<BinaryOp> {
+    pub(crate) fn operator(self) -> Option<BinaryOp> {
         Some(match self {
             Self::Or => BinaryOp::Or,
             Self::And => BinaryOp::And,

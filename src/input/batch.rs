@@ -27,7 +27,7 @@ const BUSY_ATTEMPTS_MAX: u32 = 100;
 
 /// The write destination and batching limits of a listener.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub database: String,
     /// Empty selects the default retention policy.
     pub retention_policy: String,
@@ -41,7 +41,7 @@ pub struct Settings {
 
 impl Settings {
     /// Builds the write request for points received at `now`, in nanoseconds.
-    pub fn request(&self, now: i64) -> WriteRequest<'_> {
+    pub(crate) fn request(&self, now: i64) -> WriteRequest<'_> {
         WriteRequest {
             database: &self.database,
             retention_policy: &self.retention_policy,
@@ -56,7 +56,7 @@ impl Settings {
 
 /// Protocol-independent counters for one listener on one core.
 #[derive(Debug, Default)]
-pub struct BatchCounters {
+pub(crate) struct BatchCounters {
     pub batches: Cell<u64>,
     pub batches_failed: Cell<u64>,
     pub points: Cell<u64>,
@@ -70,7 +70,7 @@ struct Batch {
 }
 
 /// Batches the points of one listener on one core.
-pub struct Batcher {
+pub(crate) struct Batcher {
     pub settings: Settings,
     current: RefCell<Batch>,
     queue: flume::Sender<Batch>,
@@ -80,13 +80,13 @@ pub struct Batcher {
     pub counters: Rc<BatchCounters>,
 }
 
-pub fn add(counter: &Cell<u64>, amount: u64) {
+pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get().wrapping_add(amount));
 }
 
 impl Batcher {
     /// Spawns the writer and timer tasks. They exit after the last handle is dropped.
-    pub fn start<B: Backend + 'static>(
+    pub(crate) fn start<B: Backend + 'static>(
         settings: Settings,
         writer: Rc<Writer<B>>,
         runtime: &Runtime,
@@ -123,7 +123,7 @@ impl Batcher {
     }
 
     /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
-    pub async fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
+    pub(crate) async fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
         let is_full = {
             let Batch { points, senders } = &mut *self.current.borrow_mut();
             senders.record(points.len(), from);
@@ -136,13 +136,13 @@ impl Batcher {
     }
 
     /// Records input that failed to parse, verbatim. Its timestamps are in seconds; `now` is in nanoseconds.
-    pub fn record_rejects(&self, from: Peer, now: i64, lines: Vec<RejectedLine>) {
+    pub(crate) fn record_rejects(&self, from: Peer, now: i64, lines: Vec<RejectedLine>) {
         let request = WriteRequest { precision: Precision::Second, ..self.settings.request(now) };
         self.rejects.record_unparsable(&request, lines, || Senders::single("", from));
     }
 
     /// Queues the current batch for writing, unless it is empty. Canceling this loses the batch.
-    pub async fn flush(&self) {
+    pub(crate) async fn flush(&self) {
         let current = self.current.take();
         if !current.points.is_empty() {
             self.unwritten.set(self.unwritten.get() + 1);

@@ -16,7 +16,7 @@ const READ_BYTES: usize = 16 << 10;
 
 /// Sends `text`, shuts down the write half, and discards input until the client closes or [`LINGER_MAX`]
 /// elapses.
-pub async fn send_and_close(stream: &mut BoxStream, text: &str, runtime: &Runtime) -> io::Result<()> {
+pub(crate) async fn send_and_close(stream: &mut BoxStream, text: &str, runtime: &Runtime) -> io::Result<()> {
     stream.write_all(text.as_bytes()).await?;
     stream.close().await?;
     let mut buffer = vec![0; READ_BYTES];

@@ -16,7 +16,7 @@ use tidemark_runtime::{LocalFuture, Runtime};
 use super::closing_error;
 
 /// Checks that a user and password are authorized to write. The error is sent to the client.
-pub type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
+pub(crate) type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
 
 /// The maximum length of the first line.
 const LINE_BYTES_MAX: usize = 4 << 10;
@@ -25,7 +25,7 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the first line and authenticates it. Returns the user name and any bytes read past that line.
-pub async fn login(
+pub(crate) async fn login(
     stream: &mut BoxStream,
     authenticate: &Authenticator,
     runtime: &Runtime,

@@ -1,11 +1,11 @@
 //! Listeners that feed the write path, one module per protocol.
 
-pub mod batch;
+pub(crate) mod batch;
 mod closing_error;
-pub mod collectd;
-pub mod graphite;
-pub mod login;
-pub mod opentsdb;
-pub mod shutdown;
-pub mod tcp;
-pub mod udp;
+pub(crate) mod collectd;
+pub(crate) mod graphite;
+pub(crate) mod login;
+pub(crate) mod opentsdb;
+pub(crate) mod shutdown;
+pub(crate) mod tcp;
+pub(crate) mod udp;

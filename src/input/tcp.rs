@@ -37,7 +37,7 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// The settings of one `[[tcp]]` section.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub database: String,
     /// Empty selects the default retention policy.
     pub retention_policy: String,
@@ -50,7 +50,7 @@ pub struct Settings {
 }
 
 /// The per-core state of a TCP listener.
-pub struct TcpInput<B> {
+pub(crate) struct TcpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -61,7 +61,7 @@ pub struct TcpInput<B> {
 
 /// The totals of a connection, logged when it closes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ConnectionStats {
+pub(crate) struct ConnectionStats {
     pub lines: u64,
     pub points: u64,
     pub batches: u64,
@@ -135,7 +135,7 @@ impl LineBuffer {
 
 impl<B: Backend> TcpInput<B> {
     /// Serves a connection until it closes or the server shuts down.
-    pub async fn serve(&self, mut stream: BoxStream) -> io::Result<ConnectionStats> {
+    pub(crate) async fn serve(&self, mut stream: BoxStream) -> io::Result<ConnectionStats> {
         let mut stats = ConnectionStats::default();
         let mut buffer = LineBuffer::default();
         if let Some(authenticate) = &self.login {

@@ -35,7 +35,7 @@ const BUSY_ATTEMPTS_MAX: u32 = 100;
 
 /// The settings of one `[[udp]]` section.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub database: String,
     /// Empty selects the default retention policy.
     pub retention_policy: String,
@@ -50,7 +50,7 @@ pub struct Settings {
 }
 
 /// A source of datagrams: a UDP socket or a test double.
-pub trait DatagramSource {
+pub(crate) trait DatagramSource {
     /// Waits for a datagram, then reads all that are queued.
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize>;
 }
@@ -63,7 +63,7 @@ impl DatagramSource for tidemark_net::socket::uring::UdpSocket {
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
-pub struct UdpCounters {
+pub(crate) struct UdpCounters {
     pub datagrams: Cell<u64>,
     pub bytes: Cell<u64>,
     pub lines: Cell<u64>,
@@ -121,7 +121,7 @@ impl LineBatch {
 }
 
 /// The per-core state of a UDP listener.
-pub struct UdpInput<B> {
+pub(crate) struct UdpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -131,7 +131,7 @@ pub struct UdpInput<B> {
 
 impl<B: Backend + 'static> UdpInput<B> {
     /// Receives datagrams until shutdown, then waits for all of them to be written.
-    pub async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
+    pub(crate) async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
         let mut reader = self.shutdown.reader();
         let (batches, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);

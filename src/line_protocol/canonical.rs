@@ -50,13 +50,13 @@ struct Segment {
 impl Canonicalizer {
     /// Returns the canonical form of the last [`KeyForm::Reordered`] key.
     #[inline]
-    pub fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         &self.buffer[..self.length]
     }
 
     /// Canonicalizes the key at `at`. Returns `None` if the key needs the slow path.
     #[inline(always)]
-    pub fn read(
+    pub(crate) fn read(
         &mut self,
         body: &[u8],
         at: usize,
@@ -85,7 +85,12 @@ impl Canonicalizer {
     /// Canonicalizes the key at `at` if it has the cached tag layout, and returns its end and form. The
     /// measurement must be unescaped and end at `name_end`. Only the tag values are scanned.
     #[inline(always)]
-    pub fn read_same_layout(&mut self, body: &[u8], at: usize, name_end: usize) -> Option<(usize, KeyForm)> {
+    pub(crate) fn read_same_layout(
+        &mut self,
+        body: &[u8],
+        at: usize,
+        name_end: usize,
+    ) -> Option<(usize, KeyForm)> {
         let mut end = name_end;
         let mut cursor = DelimiterCursor::new(body, end)?;
         for (name, start) in self.names.iter().zip(&mut self.starts) {

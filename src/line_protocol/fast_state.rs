@@ -30,7 +30,7 @@ pub(super) struct Predictor {
 }
 
 impl FastPath {
-    pub fn begin_body(&mut self) {
+    pub(crate) fn begin_body(&mut self) {
         // The new body may use a different precision.
         self.last_time = None;
         self.predictor.last_raw_key_id = 0;
@@ -41,7 +41,7 @@ impl FastPath {
 
     /// Updates the predictions with a parsed line.
     #[inline]
-    pub fn update_predictions(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
+    pub(crate) fn update_predictions(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
         if tables.is_series_cache_disabled() {
             self.predictor.record_line_shape(shape);
         }
@@ -52,7 +52,7 @@ impl FastPath {
 impl Predictor {
     /// Records the shape of a line whose series is uncached.
     #[inline(always)]
-    pub fn record_line_shape(&mut self, shape: u32) {
+    pub(crate) fn record_line_shape(&mut self, shape: u32) {
         if self.last_shape != shape + 1 {
             self.record_shape_change(shape);
         }
@@ -71,7 +71,7 @@ impl Predictor {
     }
 
     #[inline]
-    pub fn update(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
+    pub(crate) fn update(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
         if let Some(last) = self.last_raw_key_id.checked_sub(1) {
             tables.predictions[last as usize].next = raw_key_id + 1;
         }

@@ -24,7 +24,7 @@ pub fn put_point<'a>(
 }
 
 /// Appends each row of a batch as a newline-terminated line.
-pub fn put_batch(out: &mut Vec<u8>, points: &Batch) {
+pub(crate) fn put_batch(out: &mut Vec<u8>, points: &Batch) {
     let series = points.series().decode_all();
     for row in points.rows() {
         let key = series.get(row.series).1;
@@ -34,7 +34,7 @@ pub fn put_batch(out: &mut Vec<u8>, points: &Batch) {
 }
 
 /// Appends a row as a line without a newline. `values` holds the field values in batch encoding.
-pub fn put_row<'a>(
+pub(crate) fn put_row<'a>(
     out: &mut Vec<u8>,
     key: &[u8],
     fields: impl Iterator<Item = (FieldType, &'a [u8])>,
@@ -117,7 +117,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
 
 /// Returns the suffix that marks a number's type in line protocol.
 #[inline]
-pub fn type_suffix(field_type: FieldType) -> &'static str {
+pub(crate) fn type_suffix(field_type: FieldType) -> &'static str {
     match field_type {
         FieldType::Integer => "i",
         FieldType::Unsigned => "u",

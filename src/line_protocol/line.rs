@@ -384,12 +384,12 @@ fn is_end_of_timestamp(line: &[u8], at: usize) -> bool {
 
 impl Line {
     /// Returns the unescaped measurement name.
-    pub fn name<'a>(&self, line: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn name<'a>(&self, line: &'a [u8]) -> Cow<'a, [u8]> {
         unescape_name(&line[self.measurement.clone()])
     }
 
     /// Returns true if the key is already canonical as sent.
-    pub fn key_is_canonical(&self, line: &[u8]) -> bool {
+    pub(crate) fn key_is_canonical(&self, line: &[u8]) -> bool {
         // A tag value may start with an unescaped `=`, and a measurement may have unnecessary escapes.
         self.tags_are_sorted
             && self.tags.iter().all(|tag| line[tag.value.start] != b'=')
@@ -397,7 +397,7 @@ impl Line {
     }
 
     /// Appends the canonical key.
-    pub fn put_key(&self, line: &[u8], out: &mut Vec<u8>) {
+    pub(crate) fn put_key(&self, line: &[u8], out: &mut Vec<u8>) {
         series_key::escape_measurement_into(out, &self.name(line));
         for tag in &self.tags {
             out.push(b',');
@@ -408,12 +408,12 @@ impl Line {
     }
 
     #[inline]
-    pub fn has_time_tag(&self, line: &[u8]) -> bool {
+    pub(crate) fn has_time_tag(&self, line: &[u8]) -> bool {
         self.tags.iter().any(|tag| &line[tag.key.clone()] == b"time")
     }
 
     /// Removes fields named `time`, and all but the last field of each name.
-    pub fn deduplicate_fields(&mut self, line: &[u8]) {
+    pub(crate) fn deduplicate_fields(&mut self, line: &[u8]) {
         let name = |field: &Field| unescape_name(&line[field.name.clone()]);
         self.fields.retain(|field| &line[field.name.clone()] != b"time");
         // Compare small field sets pairwise. Sort large ones to avoid quadratic time.
@@ -443,7 +443,7 @@ impl Line {
     }
 
     /// Returns true if the measurement, tag keys and tag values are printable UTF-8.
-    pub fn key_is_printable(&self, line: &[u8]) -> bool {
+    pub(crate) fn key_is_printable(&self, line: &[u8]) -> bool {
         is_printable(&self.name(line))
             && self.tags.iter().all(|tag| {
                 is_printable(&series_key::unescape_tag(&line[tag.key.clone()]))

@@ -42,7 +42,7 @@ impl Precision {
 
     /// Returns the length of one unit in nanoseconds.
     #[inline]
-    pub fn nanoseconds(self) -> i64 {
+    pub(crate) fn nanoseconds(self) -> i64 {
         match self {
             Self::Nanosecond => 1,
             Self::Microsecond => 1_000,
@@ -55,14 +55,14 @@ impl Precision {
 
     /// Converts `units` to a nanosecond timestamp. Returns `None` if it is out of range.
     #[inline]
-    pub fn timestamp(self, units: i64) -> Option<i64> {
+    pub(crate) fn timestamp(self, units: i64) -> Option<i64> {
         let timestamp = units.checked_mul(self.nanoseconds())?;
         (TIME_MIN..=TIME_MAX).contains(&timestamp).then_some(timestamp)
     }
 
     /// Rounds `now`, in nanoseconds, down to a whole unit. The result is the timestamp for points without
     /// one.
-    pub fn truncate(self, now: i64) -> i64 {
+    pub(crate) fn truncate(self, now: i64) -> i64 {
         now - now.rem_euclid(self.nanoseconds())
     }
 }

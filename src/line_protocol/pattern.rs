@@ -25,7 +25,7 @@ pub(super) struct FieldPattern {
 
 impl ShapePattern {
     /// Builds the pattern. Returns `None` if a field name needs escapes or is too long for the fast path.
-    pub fn new(measurement: &[u8], fields: &[(FieldType, Vec<u8>)]) -> Option<Self> {
+    pub(crate) fn new(measurement: &[u8], fields: &[(FieldType, Vec<u8>)]) -> Option<Self> {
         let is_literal = |name: &[u8]| {
             name.len() <= FAST_NAME_BYTES_MAX
                 && !name.iter().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\' | b'\n'))
@@ -46,7 +46,7 @@ impl ShapePattern {
     /// Returns the end of the measurement name if it matches at `at`. This is a prefix match, so the caller
     /// must check that a delimiter follows.
     #[inline(always)]
-    pub fn name_end(&self, body: &[u8], at: usize) -> Option<usize> {
+    pub(crate) fn name_end(&self, body: &[u8], at: usize) -> Option<usize> {
         (self.is_literal && self.measurement.matches_at(body, at))
             .then(|| at + self.measurement.length as usize)
     }

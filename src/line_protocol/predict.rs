@@ -18,7 +18,7 @@ pub(super) struct ExpectedText {
 }
 
 impl ExpectedText {
-    pub fn new(text: &[u8]) -> Self {
+    pub(crate) fn new(text: &[u8]) -> Self {
         let (mut bytes, mut mask) = ([0; EXPECTED_BYTES], [0; EXPECTED_BYTES]);
         for (nth, &byte) in text.iter().take(EXPECTED_BYTES).enumerate() {
             (bytes[nth], mask[nth]) = (byte, 0xff);
@@ -34,7 +34,7 @@ impl ExpectedText {
     /// Returns true if the text occurs at `at`. Always returns false if fewer than [`EXPECTED_BYTES`] bytes
     /// remain.
     #[inline(always)]
-    pub fn matches_at(&self, body: &[u8], at: usize) -> bool {
+    pub(crate) fn matches_at(&self, body: &[u8], at: usize) -> bool {
         let Some(window) = body.get(at..).and_then(|rest| rest.first_chunk()) else { return false };
         self.matches_prefix(window) && self.long.as_ref().is_none_or(|long| body[at..].starts_with(long))
     }
@@ -42,7 +42,7 @@ impl ExpectedText {
     /// Returns true if `text` starts with the expected text. Only the first [`EXPECTED_BYTES`] bytes are
     /// compared.
     #[inline(always)]
-    pub fn matches_prefix(&self, text: &[u8; EXPECTED_BYTES]) -> bool {
+    pub(crate) fn matches_prefix(&self, text: &[u8; EXPECTED_BYTES]) -> bool {
         let window = words(text);
         let diff = |nth: usize| (window[nth] ^ self.bytes[nth]) & self.mask[nth];
         diff(0) | diff(1) | diff(2) | diff(3) == 0
@@ -71,7 +71,7 @@ impl CachedTimestamp {
     /// Caches `text`, which includes the leading space and the newline. Returns `None` unless it is 8 to 24
     /// bytes long.
     #[inline]
-    pub fn new(text: &[u8], timestamp: i64) -> Option<Self> {
+    pub(crate) fn new(text: &[u8], timestamp: i64) -> Option<Self> {
         let length = text.len();
         (PART_BYTES..=3 * PART_BYTES).contains(&length).then(|| Self {
             parts: parts(text),
@@ -82,7 +82,7 @@ impl CachedTimestamp {
 
     /// Returns true if the cached text occurs at `at`.
     #[inline(always)]
-    pub fn matches_at(&self, body: &[u8], at: usize) -> bool {
+    pub(crate) fn matches_at(&self, body: &[u8], at: usize) -> bool {
         let Some(text) = body.get(at..at + self.length) else { return false };
         let (window, last) = (parts(text), &self.parts);
         // Compare as integers, because an array comparison would go through memory.

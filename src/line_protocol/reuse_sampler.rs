@@ -35,7 +35,7 @@ impl Default for ReuseSampler {
 impl ReuseSampler {
     /// Records a line with this series hash.
     #[inline]
-    pub fn record(&mut self, hash: u64) {
+    pub(crate) fn record(&mut self, hash: u64) {
         self.lines += 1;
         // Avoid the low bits, which select the shard, because a body may contain series of only one shard.
         if (hash >> 32).is_multiple_of(SAMPLE_ONE_IN) {
@@ -55,7 +55,7 @@ impl ReuseSampler {
     }
 
     /// Returns true if enough series repeat. Resets the counts whenever there were enough samples to decide.
-    pub fn detect_reuse(&mut self) -> bool {
+    pub(crate) fn detect_reuse(&mut self) -> bool {
         let is_reused = if self.sampled < SAMPLES_MIN {
             self.lines >= LINES_MAX
         } else {

@@ -46,7 +46,7 @@ impl DelimiterScanner {
     /// Returns `None` if a backslash or newline comes first, the body ends within the last block, or there
     /// are too many positions. The caller then uses the slow path.
     #[inline]
-    pub fn find(&mut self, body: &[u8], at: usize) -> Option<Delimiters<'_>> {
+    pub(crate) fn find(&mut self, body: &[u8], at: usize) -> Option<Delimiters<'_>> {
         let mut count = 0;
         let mut at = at;
         // `adjacent` marks structural bytes that directly follow another. `carry` is 1 if the previous block
@@ -118,7 +118,7 @@ pub(super) struct DelimiterCursor {
 impl DelimiterCursor {
     /// Creates a cursor at `at`. Returns `None` if less than a block remains.
     #[inline(always)]
-    pub fn new(body: &[u8], at: usize) -> Option<Self> {
+    pub(crate) fn new(body: &[u8], at: usize) -> Option<Self> {
         let (mask, _) = masks(body.get(at..)?.first_chunk()?);
         Some(Self { block_at: at, mask })
     }
@@ -126,7 +126,7 @@ impl DelimiterCursor {
     /// Returns the first structural byte at or after `at`, which must not decrease between calls. Returns
     /// `None` if it needs a block that extends past the body.
     #[inline(always)]
-    pub fn next(&mut self, body: &[u8], mut at: usize) -> Option<usize> {
+    pub(crate) fn next(&mut self, body: &[u8], mut at: usize) -> Option<usize> {
         loop {
             let offset = at - self.block_at;
             let mask = if offset < BLOCK_BYTES { self.mask >> offset } else { 0 };

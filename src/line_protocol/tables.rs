@@ -107,7 +107,7 @@ const CACHED_SHAPES_MAX: usize = 1_024;
 
 impl ParseCache {
     /// Prepares for a new body. If this clears the cache, IDs restart at 0.
-    pub fn begin_body(&mut self) {
+    pub(crate) fn begin_body(&mut self) {
         let bytes = self.bytes();
         if self.reuse_sampler.as_mut().is_some_and(ReuseSampler::detect_reuse) {
             self.reuse_sampler = None;
@@ -135,31 +135,31 @@ impl ParseCache {
     }
 
     /// Stops caching series until enough of them repeat.
-    pub fn disable_series_cache(&mut self) {
+    pub(crate) fn disable_series_cache(&mut self) {
         self.reuse_sampler = Some(ReuseSampler::default());
     }
 
     /// Returns true while series are not being cached.
     #[inline]
-    pub fn is_series_cache_disabled(&self) -> bool {
+    pub(crate) fn is_series_cache_disabled(&self) -> bool {
         self.reuse_sampler.is_some()
     }
 
     /// Records a line of an uncached series with this placement hash.
     #[inline]
-    pub fn record_uncached(&mut self, hash: u64) {
+    pub(crate) fn record_uncached(&mut self, hash: u64) {
         if let Some(sampler) = &mut self.reuse_sampler {
             sampler.record(hash);
         }
     }
 
     #[inline]
-    pub fn record_hit(&mut self) {
+    pub(crate) fn record_hit(&mut self) {
         self.hits = self.hits.wrapping_add(1);
     }
 
     #[inline]
-    pub fn record_miss(&mut self) {
+    pub(crate) fn record_miss(&mut self) {
         self.misses = self.misses.wrapping_add(1);
     }
 
@@ -183,41 +183,41 @@ impl ParseCache {
 
     /// Returns the bytes of a raw key.
     #[inline]
-    pub fn raw(&self, raw_key_id: u32) -> &[u8] {
+    pub(crate) fn raw(&self, raw_key_id: u32) -> &[u8] {
         self.span(self.raw_keys[raw_key_id as usize].raw)
     }
 
     /// Returns true if any line that starts with this raw key and a space has exactly this key. That does not
     /// hold for keys with consecutive backslashes, which the line and key scanners interpret differently.
     #[inline]
-    pub fn is_predictable(&self, raw_key_id: u32) -> bool {
+    pub(crate) fn is_predictable(&self, raw_key_id: u32) -> bool {
         self.raw_keys[raw_key_id as usize].is_predictable
     }
 
     #[inline]
-    pub fn series_id(&self, raw_key_id: u32) -> u32 {
+    pub(crate) fn series_id(&self, raw_key_id: u32) -> u32 {
         self.raw_keys[raw_key_id as usize].series
     }
 
     #[inline]
-    pub fn series(&self, series: u32) -> &Series {
+    pub(crate) fn series(&self, series: u32) -> &Series {
         &self.series[series as usize]
     }
 
     /// Returns the canonical key of a series.
     #[inline]
-    pub fn key(&self, series: u32) -> &[u8] {
+    pub(crate) fn key(&self, series: u32) -> &[u8] {
         self.span(self.series[series as usize].key)
     }
 
     #[inline]
-    pub fn shape(&self, shape: u32) -> &Shape {
+    pub(crate) fn shape(&self, shape: u32) -> &Shape {
         &self.shapes[shape as usize]
     }
 
     /// Returns the ID of the raw key `raw`, whose hash is `hash`.
     #[inline]
-    pub fn find(&self, hash: u64, raw: &[u8]) -> Option<u32> {
+    pub(crate) fn find(&self, hash: u64, raw: &[u8]) -> Option<u32> {
         self.by_raw
             .find(hash, |&at| {
                 let entry = &self.raw_keys[at as usize];
@@ -227,7 +227,7 @@ impl ParseCache {
     }
 
     /// Adds a series whose raw key is canonical, and returns the raw key ID.
-    pub fn add_canonical(&mut self, raw: &[u8], hash: u64, measurement: &[u8]) -> u32 {
+    pub(crate) fn add_canonical(&mut self, raw: &[u8], hash: u64, measurement: &[u8]) -> u32 {
         let span = self.store(raw);
         let measurement_id = self.measurement_id(measurement);
         self.series.push(Series { hash, key: span, measurement_id });
@@ -236,7 +236,7 @@ impl ParseCache {
 
     /// Adds `raw` as an alias for the canonical key `key`, adding the series if it is new. Returns the raw
     /// key ID.
-    pub fn add_alias(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
+    pub(crate) fn add_alias(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
         let key_hash = series_key::hash(key);
         let series = match self.find(key_hash, key) {
             Some(raw_key_id) => self.series_id(raw_key_id),
@@ -265,11 +265,11 @@ impl ParseCache {
 
     /// Returns the name of the measurement with this ID.
     #[inline]
-    pub fn measurement(&self, id: u32) -> &[u8] {
+    pub(crate) fn measurement(&self, id: u32) -> &[u8] {
         &self.measurements[id as usize]
     }
 
-    pub fn measurement_id(&mut self, name: &[u8]) -> u32 {
+    pub(crate) fn measurement_id(&mut self, name: &[u8]) -> u32 {
         let hash = series_key::hash(name);
         if let Some(&at) = self.by_measurement.find(hash, |&at| self.measurements[at as usize] == name) {
             return at;
@@ -282,13 +282,13 @@ impl ParseCache {
     }
 
     /// Returns the ID of the shape with this signature (see [`start_signature`]).
-    pub fn find_shape(&self, signature: &[u8]) -> Option<u32> {
+    pub(crate) fn find_shape(&self, signature: &[u8]) -> Option<u32> {
         let hash = series_key::hash(signature);
         self.by_shape.find(hash, |&at| self.shapes[at as usize].signature == signature).copied()
     }
 
     /// Returns the ID of the shape with this signature. If it is new, calls `make` and assigns the ID.
-    pub fn intern_shape(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
+    pub(crate) fn intern_shape(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
         if let Some(at) = self.find_shape(signature) {
             return at;
         }

@@ -29,7 +29,7 @@ pub struct ClusterMeta {
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
-pub const NODES_MAX: usize = 64;
+pub(crate) const NODES_MAX: usize = 64;
 
 /// A node's identity, which it reports when it joins and at every startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -250,7 +250,7 @@ impl ClusterMeta {
     }
 
     /// Returns the shards that are live in this state but not in `newer`.
-    pub fn shards_dropped_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
+    pub(crate) fn shards_dropped_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
         let dropped = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
         dropped.map(|(group, shard)| (group.id, shard.id)).collect()
@@ -270,7 +270,11 @@ impl ClusterMeta {
     }
 
     /// Returns the progress of a continuous query, or `None` if it has never run.
-    pub fn continuous_query_run(&self, database: DatabaseId, name: &str) -> Option<&ContinuousQueryRun> {
+    pub(crate) fn continuous_query_run(
+        &self,
+        database: DatabaseId,
+        name: &str,
+    ) -> Option<&ContinuousQueryRun> {
         self.continuous_query_runs.iter().find(|run| run.database == database && run.name == name)
     }
 
@@ -310,7 +314,7 @@ impl ClusterMeta {
     }
 
     /// Returns the highest core count of any data node, which is the default number of shards per node.
-    pub fn cores_max(&self) -> u32 {
+    pub(crate) fn cores_max(&self) -> u32 {
         self.nodes.iter().filter(|node| node.is_data).map(|node| node.cores).max().unwrap_or(1).max(1)
     }
 }
@@ -393,7 +397,7 @@ impl ShardInfo {
     /// Returns whether `owner` serves queries. A leaving owner does so until its replacement has copied the
     /// shard.
     #[inline]
-    pub fn serves(&self, owner: &ShardOwner) -> bool {
+    pub(crate) fn serves(&self, owner: &ShardOwner) -> bool {
         let has_joining_owner = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
         match owner.state {
             OwnerState::Serving => true,

@@ -12,13 +12,13 @@
 pub mod apply;
 mod backup_point;
 pub mod codec;
-pub mod command;
+mod command;
 pub mod data;
-pub mod error;
+mod error;
 pub mod raft;
-pub mod shard_group;
+mod shard_group;
 pub mod store;
-pub mod view;
+mod view;
 
 pub use self::raft::{Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftTransport};
 pub use backup_point::BackupPoint;

@@ -9,13 +9,13 @@ const HOUR: i64 = 3_600 * 1_000_000_000;
 const DAY: i64 = 24 * HOUR;
 
 /// Minimum duration of a retention policy or a shard group.
-pub const DURATION_MIN: i64 = HOUR;
+pub(crate) const DURATION_MIN: i64 = HOUR;
 
 /// Nanoseconds from 0001-01-01 to 1970-01-01. Groups are aligned to year 1 so that weeks start on Monday.
 const YEAR_ONE: i128 = 62_135_596_800 * 1_000_000_000;
 
 /// Returns the default shard group duration for a retention period.
-pub fn default_duration(policy_duration: i64) -> i64 {
+pub(crate) fn default_duration(policy_duration: i64) -> i64 {
     if policy_duration == 0 || policy_duration >= 180 * DAY {
         7 * DAY
     } else if policy_duration >= 2 * DAY {
@@ -26,7 +26,7 @@ pub fn default_duration(policy_duration: i64) -> i64 {
 }
 
 /// Returns the shard group duration to use for `requested`, where 0 selects the default.
-pub fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
+pub(crate) fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
     match requested {
         0 => default_duration(policy_duration),
         requested => requested.max(DURATION_MIN),
@@ -34,7 +34,7 @@ pub fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
 }
 
 /// Returns `[start, end)` of the group that contains `timestamp`.
-pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
+pub(crate) fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
     let since = timestamp as i128 + YEAR_ONE;
     let start = since - since.rem_euclid(duration as i128) - YEAR_ONE;
     let end = (start + duration as i128).min(TIME_MAX as i128 + 1);
@@ -43,7 +43,7 @@ pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
 
 /// Returns the nodes to place a new group on. Unreachable nodes are excluded if enough others remain for the
 /// replication factor.
-pub fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_n: u32) -> Vec<NodeId> {
+pub(crate) fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_n: u32) -> Vec<NodeId> {
     let reachable: Vec<NodeId> = nodes.iter().copied().filter(|node| !unreachable.contains(node)).collect();
     let replicas = (replica_n.max(1) as usize).min(nodes.len());
     if reachable.len() >= replicas { reachable } else { nodes.to_vec() }
@@ -53,7 +53,7 @@ pub fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_n: u32)
 /// node the same number, multiplied by `shards_per_node`.
 ///
 /// Every group starts with the same node, so that a series stays on the same nodes.
-pub fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
+pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
     if nodes.is_empty() {
         return Vec::new();
     }
@@ -76,7 +76,7 @@ pub fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> V
 /// A node's slots continue from group to group, as if all its shards were assigned to its cores round-robin.
 /// If a group's shards divide evenly among the cores, a series stays on the same core in every group.
 /// Otherwise successive groups rotate through the cores.
-pub fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
+pub(crate) fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
     let mut shard_counts: HashMap<NodeId, u64> = HashMap::new();
     for node in placement.iter().flatten() {
         *shard_counts.entry(*node).or_default() += 1;
@@ -94,7 +94,7 @@ pub fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> Vec<Vec
 
 /// Chooses a group's field type authority. It rotates among the owners by group id, preferring reachable
 /// ones.
-pub fn choose_type_authority(
+pub(crate) fn choose_type_authority(
     group: ShardGroupId,
     shards: &[ShardInfo],
     unreachable: &[NodeId],

@@ -18,7 +18,13 @@ use crate::encode::{Encoder, Epoch, Options};
 const NOW: i64 = 1_700_000_000_000_000_000;
 
 /// Writes line protocol to `source`. Uses an independent parser, because the parser is not under test.
-pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, unit: i64, data: &str) {
+pub(crate) fn write(
+    source: &mut MemorySource,
+    database: &str,
+    retention_policy: &str,
+    unit: i64,
+    data: &str,
+) {
     let Ok(target) = source.resolve_policy(database, retention_policy) else { return };
     for line in influxdb_line_protocol::parse_lines(data).flatten() {
         let tags: Vec<(String, String)> = line
@@ -51,7 +57,7 @@ pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, 
 }
 
 /// Parses a statement and resolves it for a request on the database `db`.
-pub fn resolved(text: &str) -> Statement {
+pub(crate) fn resolved(text: &str) -> Statement {
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     ResolvedStatement::new(statement, "db", "").statement().clone()
 }
@@ -74,7 +80,11 @@ fn json_eq(a: &Json, b: &Json) -> bool {
     }
 }
 
-pub fn run_statements(source: &MemorySource, statements: &[Statement], entry: &Json) -> Option<String> {
+pub(crate) fn run_statements(
+    source: &MemorySource,
+    statements: &[Statement],
+    entry: &Json,
+) -> Option<String> {
     let mut encoder = Encoder::new(Options {
         epoch: Epoch::from_parameter(parameter(entry, "epoch")),
         chunk_size: (parameter(entry, "chunked") == "true")

@@ -62,7 +62,7 @@ struct Inner {
 }
 
 /// Indicates that the query's resources are being released incrementally; see [`Control::begin_cleanup`].
-pub struct CleanupGuard(Control);
+pub(crate) struct CleanupGuard(Control);
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
@@ -98,7 +98,7 @@ impl Control {
     }
 
     #[inline]
-    pub fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self) -> Limits {
         self.inner.limits
     }
 
@@ -130,7 +130,7 @@ impl Control {
     }
 
     /// Marks an incremental cleanup as in progress until the returned guard is dropped.
-    pub fn begin_cleanup(&self) -> CleanupGuard {
+    pub(crate) fn begin_cleanup(&self) -> CleanupGuard {
         self.inner.active_cleanups.set(self.inner.active_cleanups.get() + 1);
         CleanupGuard(self.clone())
     }
@@ -142,7 +142,7 @@ impl Control {
 
     /// Fails if the query was canceled.
     #[inline]
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         match self.inner.cancel_reason.get() {
             None => Ok(()),
             Some(CancelReason::Killed) => Err(QueryError::Killed),
@@ -154,7 +154,7 @@ impl Control {
 
     /// Adds to the number of points read. Fails if the total exceeds the limit.
     #[inline]
-    pub fn count_points(&self, points: u64) -> Result<()> {
+    pub(crate) fn count_points(&self, points: u64) -> Result<()> {
         let total = self.inner.points.get() + points;
         self.inner.points.set(total);
         let max = self.inner.limits.points_max;
@@ -164,7 +164,7 @@ impl Control {
     /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
     /// budget.
     #[inline]
-    pub fn track_memory(&self, bytes: i64) -> Result<()> {
+    pub(crate) fn track_memory(&self, bytes: i64) -> Result<()> {
         let used = self.inner.used_bytes.get().saturating_add_signed(bytes);
         self.inner.used_bytes.set(used);
         self.inner.peak.set(self.inner.peak.get().max(used));
@@ -173,19 +173,19 @@ impl Control {
     }
 
     /// Resets the point and memory counters before the query is retried.
-    pub fn reset_usage(&self) {
+    pub(crate) fn reset_usage(&self) {
         self.inner.points.set(0);
         self.inner.used_bytes.set(0);
     }
 
-    pub fn points(&self) -> u64 {
+    pub(crate) fn points(&self) -> u64 {
         self.inner.points.get()
     }
 
     /// Records a scan's peak memory across all cores. Scans may run concurrently, so their peaks are summed
     /// as an upper bound.
     #[inline]
-    pub fn record_scan_peak(&self, peak_bytes: u64) {
+    pub(crate) fn record_scan_peak(&self, peak_bytes: u64) {
         self.inner.scans_peak.set(self.inner.scans_peak.get() + peak_bytes);
     }
 
@@ -196,14 +196,14 @@ impl Control {
 
     /// Yields if the time slice has expired, then checks for cancellation. Call it between steps whose cost
     /// grows with the size of the statement.
-    pub async fn yield_if_due(&self) -> Result<()> {
+    pub(crate) async fn yield_if_due(&self) -> Result<()> {
         self.inner.pace.consume_at_least(0).await;
         self.check()
     }
 
     /// Charges about `nanoseconds` of work to the yield budget and yields if it is exhausted. Fails if the
     /// query was canceled. Every loop over rows must call this.
-    pub async fn charge(&self, nanoseconds: u64) -> Result<()> {
+    pub(crate) async fn charge(&self, nanoseconds: u64) -> Result<()> {
         self.inner.pace.consume(nanoseconds).await;
         self.check()
     }

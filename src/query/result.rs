@@ -125,7 +125,7 @@ impl Series {
     }
 
     /// Returns a copy of the first `rows` rows.
-    pub fn first_rows(&self, rows: usize) -> Self {
+    pub(crate) fn first_rows(&self, rows: usize) -> Self {
         let first = |cells: &Cells| match cells {
             Cells::Times(times) => Cells::Times(times[..rows].to_vec()),
             Cells::Typed(column) => Cells::Typed(rows::slice(column, 0..rows)),
@@ -135,7 +135,7 @@ impl Series {
     }
 
     /// Returns whether `other` has the same name and tags.
-    pub fn is_same_series(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_series(&self, other: &Self) -> bool {
         self.name == other.name && self.tags == other.tags
     }
 }

@@ -7,7 +7,7 @@ use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType};
 
 /// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SeriesId {
+pub(crate) struct SeriesId {
     pub name: Vec<u8>,
     /// Values of the dimensions, in the plan's order.
     pub tags: Vec<Vec<u8>>,
@@ -15,7 +15,7 @@ pub struct SeriesId {
 
 /// Rows of one series, ordered by time.
 #[derive(Debug, Clone)]
-pub struct RowBatch {
+pub(crate) struct RowBatch {
     pub series: Rc<SeriesId>,
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
@@ -23,12 +23,12 @@ pub struct RowBatch {
 
 impl RowBatch {
     /// Returns the size in bytes, for memory accounting.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.times.len() as u64 * 8 + self.columns.iter().map(column_bytes).sum::<u64>()
     }
 
     /// Retains only the given range of rows.
-    pub fn slice(&mut self, rows: Range<usize>) {
+    pub(crate) fn slice(&mut self, rows: Range<usize>) {
         if rows == (0..self.times.len()) {
             return;
         }
@@ -40,7 +40,7 @@ impl RowBatch {
 }
 
 /// Returns the size of a column in bytes.
-pub fn column_bytes(column: &Column) -> u64 {
+pub(crate) fn column_bytes(column: &Column) -> u64 {
     let data = match &column.data {
         ColumnData::Float(values) => values.len() * 8,
         ColumnData::Integer(values) => values.len() * 8,
@@ -52,14 +52,14 @@ pub fn column_bytes(column: &Column) -> u64 {
 }
 
 /// Copies a range of rows.
-pub fn slice(column: &Column, rows: Range<usize>) -> Column {
+pub(crate) fn slice(column: &Column, rows: Range<usize>) -> Column {
     let mut out = Column::empty(column.field_type());
     append(&mut out, column, rows);
     out
 }
 
 /// Appends a range of rows from another column, or nulls if the types differ.
-pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
+pub(crate) fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
     let old_len = to.len();
     let added = rows.len();
     match (&mut to.data, &from.data) {
@@ -97,7 +97,7 @@ pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
 
 /// Returns the string in `row`, or `None` if the value is null or not a string.
 #[inline]
-pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
+pub(crate) fn text(column: &Column, row: usize) -> Option<&[u8]> {
     match &column.data {
         ColumnData::String(values) if column.is_present(row) => Some(values.get(row)),
         _ => None,
@@ -106,7 +106,7 @@ pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
 
 /// Appends a null.
 #[inline]
-pub fn push_absent(to: &mut Column) {
+pub(crate) fn push_absent(to: &mut Column) {
     to.push(None);
 }
 
@@ -116,13 +116,13 @@ pub fn take(column: &Column, rows: &[usize]) -> Column {
 }
 
 /// Returns a column of nulls. The type defaults to float.
-pub fn absent(field_type: Option<FieldType>, rows: usize) -> Column {
+pub(crate) fn absent(field_type: Option<FieldType>, rows: usize) -> Column {
     Column::absent(field_type.unwrap_or(FieldType::Float), rows)
 }
 
 /// Compares two values of the same type. As in InfluxDB, null compares equal to everything.
 #[inline]
-pub fn compare(a: &Column, at_a: usize, b: &Column, at_b: usize) -> std::cmp::Ordering {
+pub(crate) fn compare(a: &Column, at_a: usize, b: &Column, at_b: usize) -> std::cmp::Ordering {
     use std::cmp::Ordering::Equal;
     if !a.is_present(at_a) || !b.is_present(at_b) {
         return Equal;

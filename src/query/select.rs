@@ -28,7 +28,7 @@ pub struct Context {
 }
 
 /// Validates, resolves and plans a statement. Returns the plan and the name of the time column.
-pub async fn prepare<D: DataSource>(
+pub(crate) async fn prepare<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
     context: &Context,

@@ -57,7 +57,7 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
 }
 
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
-pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
+pub(crate) fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
     let Some(literals) = regex.literals() else {
         let pattern = regex.translated();
         return match negated {
@@ -93,7 +93,7 @@ fn reject_calls(expr: &Expr) -> Result<()> {
 }
 
 /// Fails if the condition compares two names, for statements in which InfluxDB compares their values.
-pub fn reject_compared_names(condition: &Expr) -> Result<()> {
+pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
     let mut found = None;
     condition.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr

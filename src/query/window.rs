@@ -58,13 +58,13 @@ impl Windows {
 
     /// Returns the time zone's offset from UTC at `time`, in nanoseconds.
     #[inline]
-    pub fn zone_offset(&self, time: i64) -> i64 {
+    pub(crate) fn zone_offset(&self, time: i64) -> i64 {
         self.zone.map_or(0, |zone| zone_offset(zone, time))
     }
 
     /// Advances `start` to the next window, adjusting for time zone transitions. `offset` tracks the zone's
     /// UTC offset at `start`.
-    pub fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
+    pub(crate) fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
         let every = self.interval.map_or(0, |interval| interval.every);
         *start = if ascending { start.saturating_add(every) } else { start.saturating_sub(every) };
         if self.zone.is_some() {
@@ -87,7 +87,7 @@ impl Windows {
     }
 
     /// Returns the engine's fixed-width window, or `None` if there is a time zone or no interval.
-    pub fn fixed_window(&self) -> Option<Window> {
+    pub(crate) fn fixed_window(&self) -> Option<Window> {
         match (self.interval, self.zone) {
             (Some(Interval { every, offset }), None) => Some(Window { every, offset }),
             _ => None,
@@ -96,7 +96,7 @@ impl Windows {
 
     /// Calls `visit(start, end, rows)` for each run of rows in the same window. `times` may ascend or
     /// descend.
-    pub fn runs(&self, times: &[i64], mut visit: impl FnMut(i64, i64, Range<usize>)) {
+    pub(crate) fn runs(&self, times: &[i64], mut visit: impl FnMut(i64, i64, Range<usize>)) {
         let mut at = 0;
         while at < times.len() {
             let (start, end) = self.bounds(times[at]);

@@ -10,7 +10,7 @@ use tidemark_engine::model::{TagFilter, series_key};
 use tidemark_engine::task::yield_budget::YieldBudget;
 
 /// The maximum number of series indexed per core.
-pub const SERIES_MAX: usize = 4096;
+pub(crate) const SERIES_MAX: usize = 4096;
 
 /// The maximum number of tag values indexed across all cores.
 const TAGS_MAX: usize = 40_000;
@@ -23,25 +23,25 @@ const INDEX_TAG_NS: u64 = 100;
 
 /// A bit set of cores. Cores that are equal modulo 64 share a bit.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct CoreSet(u64);
+pub(crate) struct CoreSet(u64);
 
 impl CoreSet {
-    pub const NONE: Self = Self(0);
-    pub const ALL: Self = Self(u64::MAX);
+    pub(crate) const NONE: Self = Self(0);
+    pub(crate) const ALL: Self = Self(u64::MAX);
 
     fn add(&mut self, core: usize) {
         self.0 |= 1 << (core % 64);
     }
 
     /// Returns whether the set may contain `core`.
-    pub fn may_contain(self, core: usize) -> bool {
+    pub(crate) fn may_contain(self, core: usize) -> bool {
         self.0 & (1 << (core % 64)) != 0
     }
 }
 
 /// The tag-to-core index for one measurement in a set of shards.
 #[derive(Debug, Default)]
-pub struct TagCoreIndex {
+pub(crate) struct TagCoreIndex {
     /// Keyed by the hash of a tag key and value. Colliding tags share an entry.
     cores: HashMap<u64, CoreSet>,
     hasher: DefaultHashBuilder,
@@ -52,7 +52,7 @@ pub struct TagCoreIndex {
 impl TagCoreIndex {
     /// Indexes the series of a core. `keys` must hold all of its series keys, or more than `SERIES_MAX` of
     /// them.
-    pub async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], budget: &YieldBudget) {
+    pub(crate) async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], budget: &YieldBudget) {
         for key in keys {
             if keys.len() > SERIES_MAX || self.cores.len() > TAGS_MAX {
                 self.unindexed.add(core);
@@ -73,18 +73,18 @@ impl TagCoreIndex {
     }
 
     /// Returns the approximate memory use in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.cores.capacity() * 2 * size_of::<u64>()
     }
 
     /// Returns the cores that may have series matching `filter`.
-    pub fn cores_for(&self, filter: &TagFilter) -> CoreSet {
+    pub(crate) fn cores_for(&self, filter: &TagFilter) -> CoreSet {
         let found = self.find(filter, &mut TERMS_MAX.clone());
         CoreSet(found.0 | self.unindexed.0)
     }
 
     /// Returns whether the index could exclude any core for `filter`.
-    pub fn can_prune(filter: &TagFilter) -> bool {
+    pub(crate) fn can_prune(filter: &TagFilter) -> bool {
         Self::default().cores_for(filter) != CoreSet::ALL
     }
 

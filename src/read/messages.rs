@@ -12,14 +12,14 @@ use tidemark_runtime::Runtime;
 use crate::cluster::{Responder, RpcError};
 
 /// The interval between keepalives while a node computes a response.
-pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of one part of a schema response.
-pub const PART_BYTES: usize = 256 << 10;
+pub(crate) const PART_BYTES: usize = 256 << 10;
 
 /// The body of [`RpcMethod::Scan`](crate::cluster::RpcMethod::Scan).
 #[derive(Debug, PartialEq)]
-pub struct RemoteScanRequest {
+pub(crate) struct RemoteScanRequest {
     /// Whether the query is already classified as long-running.
     pub is_long: bool,
     /// The highest staleness at which the node may serve the request: 0 if current, 1 if missing recent
@@ -30,7 +30,7 @@ pub struct RemoteScanRequest {
 
 /// The body of a schema query RPC.
 #[derive(Debug, PartialEq)]
-pub struct RemoteSchemaRequest {
+pub(crate) struct RemoteSchemaRequest {
     /// The schema version of the coordinator's cached reply to the same query.
     pub cached_version: Option<u64>,
     /// See [`RemoteScanRequest::staleness_max`].
@@ -40,7 +40,7 @@ pub struct RemoteSchemaRequest {
 
 /// The response to a [`RemoteSchemaRequest`], reassembled from its parts.
 #[derive(Debug, PartialEq)]
-pub struct RemoteSchemaResponse {
+pub(crate) struct RemoteSchemaResponse {
     /// The node's [`Cores::schema_changes`](crate::cores::Cores::schema_changes) counter, read before the
     /// lookup.
     pub schema_version: u64,
@@ -54,7 +54,7 @@ binary_struct!(RemoteSchemaResponse { schema_version, replies });
 
 /// One message in a response stream.
 #[derive(Debug, PartialEq)]
-pub enum ReadMessage {
+pub(crate) enum ReadMessage {
     /// The node is still working and has nothing to send yet.
     Keepalive,
     /// The next chunks of a scan.
@@ -123,12 +123,12 @@ impl BinaryCodec for ReadMessage {
 }
 
 /// Sends one message. Fails if the caller has disconnected.
-pub async fn send(response: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {
+pub(crate) async fn send(response: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {
     response.send(encode(message)).await
 }
 
 /// Runs `work` while sending keepalives to the caller.
-pub async fn with_keepalive<T>(
+pub(crate) async fn with_keepalive<T>(
     runtime: &Runtime,
     work: impl Future<Output = T>,
     response: &mut dyn Responder,

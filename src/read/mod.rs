@@ -18,13 +18,13 @@
 //! This module must not know how queries are planned or their results encoded, and does not use the write
 //! path.
 
-pub mod core_pruning;
-pub mod messages;
-pub mod remote;
+pub(crate) mod core_pruning;
+pub(crate) mod messages;
+pub(crate) mod remote;
 mod remote_service;
-pub mod replica_selection;
-pub mod schema_cache;
-pub mod tracker;
+pub(crate) mod replica_selection;
+pub(crate) mod schema_cache;
+pub(crate) mod tracker;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ struct ShardRouting {
 
 /// The server's [`DataSource`]. Each core has one, and clones are cheap.
 #[derive(Clone)]
-pub struct FanOut {
+pub(crate) struct FanOut {
     cores: Cores,
     peers: Peers,
     started_ns: u64,
@@ -102,7 +102,7 @@ pub struct FanOut {
 }
 
 impl FanOut {
-    pub fn new(cores: Cores, peers: Peers) -> Self {
+    pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         let (cache, next_index_build_ns, placements, may_be_incomplete, assumptions) = Default::default();
         let started_ns = cores.runtime().monotonic_ns();
         Self {
@@ -118,12 +118,12 @@ impl FanOut {
     }
 
     /// Returns a copy with fresh per-statement state that reaches the cores through `cores`.
-    pub fn for_statement(&self, cores: Cores) -> Self {
+    pub(crate) fn for_statement(&self, cores: Cores) -> Self {
         Self { cores, may_be_incomplete: Rc::default(), assumptions: Rc::default(), ..self.clone() }
     }
 
     /// Returns whether the statement read from a node that may be missing writes.
-    pub fn may_be_incomplete(&self) -> bool {
+    pub(crate) fn may_be_incomplete(&self) -> bool {
         self.may_be_incomplete.get()
     }
 

@@ -46,19 +46,19 @@ const ROUNDS_MAX: usize = 2;
 
 /// The cached schemas that a statement assumes to be valid until the remote nodes confirm them.
 #[derive(Default)]
-pub struct SchemaAssumptions {
+pub(crate) struct SchemaAssumptions {
     is_enabled: Cell<bool>,
     /// The validations in flight. Each resolves to whether its assumption was correct.
     pending: RefCell<Vec<LocalFuture<bool>>>,
 }
 
 impl SchemaAssumptions {
-    pub fn enable(&self) {
+    pub(crate) fn enable(&self) {
         self.is_enabled.set(true);
     }
 
     /// Waits for the validations and returns whether all succeeded. Disables further assumptions.
-    pub async fn validate(&self) -> bool {
+    pub(crate) async fn validate(&self) -> bool {
         self.is_enabled.set(false);
         let pending = self.pending.take();
         pending.is_empty() || join_all(pending).await.into_iter().all(|is_valid| is_valid)
@@ -76,7 +76,7 @@ impl SchemaAssumptions {
 
 /// The reason that a remote request failed.
 #[derive(Debug)]
-pub enum RemoteError {
+pub(crate) enum RemoteError {
     /// The node gave no usable response. Another replica may succeed.
     Unavailable(String),
     /// The node is missing writes and has not caught up.
@@ -109,19 +109,19 @@ impl From<Error> for RemoteError {
 /// A core's client for reading from other nodes. It has no peers until [`join`](Self::join) is called. Clones
 /// are cheap.
 #[derive(Clone, Default)]
-pub struct Peers(Rc<OnceCell<Rc<dyn Nodes>>>);
+pub(crate) struct Peers(Rc<OnceCell<Rc<dyn Nodes>>>);
 
 impl Peers {
-    pub fn join(&self, nodes: Rc<dyn Nodes>) {
+    pub(crate) fn join(&self, nodes: Rc<dyn Nodes>) {
         assert!(self.0.set(nodes).is_ok(), "BUG: the node joined the cluster twice");
     }
 
     /// Returns the other nodes, or `None` if this node has not joined a cluster.
-    pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
+    pub(crate) fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
         self.0.get()
     }
 
-    pub fn is_reachable(&self, node: NodeId) -> bool {
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         self.state(node) != NodeState::Unreachable
     }
 
@@ -142,7 +142,7 @@ impl Peers {
     }
 
     /// Scans remote shards. Returns one stream per remote core, after each has delivered its first chunks.
-    pub async fn scan(
+    pub(crate) async fn scan(
         &self,
         shards: Vec<RemoteShard>,
         request: &ScanRequest,
@@ -157,7 +157,7 @@ impl Peers {
     }
 
     /// Runs a schema query on remote shards. Reuses a node's cached reply if its schema has not changed.
-    pub async fn query_schema(
+    pub(crate) async fn query_schema(
         &self,
         shards: Vec<RemoteShard>,
         request: &SchemaQuery,
@@ -172,7 +172,12 @@ impl Peers {
     }
 
     /// Sends a command to a node and waits for it to complete.
-    pub async fn execute(&self, node: NodeId, call: RpcMethod, body: Vec<u8>) -> Result<(), RemoteError> {
+    pub(crate) async fn execute(
+        &self,
+        node: NodeId,
+        call: RpcMethod,
+        body: Vec<u8>,
+    ) -> Result<(), RemoteError> {
         let mut stream = self.stream(node, call, body).await?;
         read_parts(&mut *stream, 0).await.map(|_| ())
     }

@@ -19,7 +19,7 @@ type SendResult = Result<(), RpcError>;
 
 impl FanOut {
     /// Handles a scan RPC. Fails only if the caller has disconnected.
-    pub async fn serve_scan(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
+    pub(crate) async fn serve_scan(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
         let Some(RemoteScanRequest { is_long, staleness_max, mut request }) = decode_request(body, responder)
         else {
             return Ok(());
@@ -72,7 +72,7 @@ impl FanOut {
     }
 
     /// Handles a schema RPC. Fails only if the caller has disconnected.
-    pub async fn serve_schema_query(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
+    pub(crate) async fn serve_schema_query(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
         let Some(RemoteSchemaRequest { cached_version, staleness_max, request }) =
             decode_request(body, responder)
         else {

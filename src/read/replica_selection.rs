@@ -12,7 +12,7 @@ use crate::cores::ClusterProgress;
 
 /// A shard to read from another node.
 #[derive(Debug, Clone)]
-pub struct RemoteShard {
+pub(crate) struct RemoteShard {
     pub shard: ShardRef,
     /// The other nodes that have a full replica.
     pub owners: Vec<NodeId>,
@@ -24,7 +24,7 @@ pub struct RemoteShard {
 
 /// One query's view of the replicas. It starts from this node's view of the cluster and is corrected by the
 /// replicas' own responses.
-pub struct ReplicaSelector {
+pub(crate) struct ReplicaSelector {
     progress: Rc<ClusterProgress>,
     /// The minimum staleness that each node has reported: 0 if current, 1 if missing recent writes, 2 if
     /// recovering from downtime.
@@ -37,17 +37,17 @@ pub struct ReplicaSelector {
 }
 
 impl ReplicaSelector {
-    pub fn new(progress: Rc<ClusterProgress>) -> Self {
+    pub(crate) fn new(progress: Rc<ClusterProgress>) -> Self {
         let (staleness, failed, has_changed, may_be_incomplete) = Default::default();
         Self { progress, staleness, failed, has_changed, may_be_incomplete }
     }
 
-    pub fn staleness_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn staleness_of(&self, node: NodeId) -> u64 {
         self.staleness.borrow().get(&node).copied().unwrap_or_else(|| self.progress.staleness_of(node))
     }
 
     /// Records that a node reported being more stale than expected.
-    pub fn record_stale(&self, node: NodeId) {
+    pub(crate) fn record_stale(&self, node: NodeId) {
         let current = self.staleness_of(node);
         if current == ClusterProgress::MAX_STALENESS {
             return self.record_failure(node, "replica has not caught up".to_owned());
@@ -56,34 +56,34 @@ impl ReplicaSelector {
         self.has_changed.set(true);
     }
 
-    pub fn record_failure(&self, node: NodeId, reason: String) {
+    pub(crate) fn record_failure(&self, node: NodeId, reason: String) {
         self.failed.borrow_mut().insert(node, reason);
         self.has_changed.set(true);
     }
 
-    pub fn record_response(&self, node: NodeId) {
+    pub(crate) fn record_response(&self, node: NodeId) {
         self.may_be_incomplete.set(self.may_be_incomplete.get() || self.staleness_of(node) > 0);
     }
 
-    pub fn may_be_incomplete(&self) -> bool {
+    pub(crate) fn may_be_incomplete(&self) -> bool {
         self.may_be_incomplete.get()
     }
 
     /// Returns whether any node was downgraded since the last call. Each node can be downgraded only a few
     /// times, which bounds retries.
-    pub fn take_changed(&self) -> bool {
+    pub(crate) fn take_changed(&self) -> bool {
         self.has_changed.take()
     }
 
     /// Returns whether a node has not failed and is less stale than the local replica, if there is one.
-    pub fn is_candidate(&self, node: NodeId, local_staleness: Option<u64>) -> bool {
+    pub(crate) fn is_candidate(&self, node: NodeId, local_staleness: Option<u64>) -> bool {
         !self.failed.borrow().contains_key(&node)
             && local_staleness.is_none_or(|own| self.staleness_of(node) < own)
     }
 
     /// Selects a replica. Shards are spread over equally fast nodes, and stale or unreachable nodes come
     /// last.
-    pub fn choose(&self, remote: &RemoteShard, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
+    pub(crate) fn choose(&self, remote: &RemoteShard, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
         let count = remote.owners.len() as u64;
         let owners = remote.owners.iter().copied().zip(remote.shard.shard.0 % count.max(1)..);
         let candidates = owners.filter(|(node, _)| self.is_candidate(*node, remote.local_staleness));
@@ -100,7 +100,7 @@ impl ReplicaSelector {
     }
 
     /// Formats the reasons why the replicas of `shards` failed.
-    pub fn failure_reasons(&self, shards: &[RemoteShard]) -> String {
+    pub(crate) fn failure_reasons(&self, shards: &[RemoteShard]) -> String {
         let failed = self.failed.borrow();
         let relevant =
             failed.iter().filter(|(node, _)| shards.iter().any(|remote| remote.owners.contains(node)));

@@ -29,7 +29,7 @@ const NAME_OVERHEAD_BYTES: usize = 32;
 
 /// Identifies a lookup of one measurement in a set of shards.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct SchemaCacheKey {
+pub(crate) struct SchemaCacheKey {
     /// The node that serves the lookup.
     pub node: NodeId,
     pub measurement: Vec<u8>,
@@ -38,7 +38,7 @@ pub struct SchemaCacheKey {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum LookupKind {
+pub(crate) enum LookupKind {
     Schema,
     /// Series keys, with a limit per core.
     Series(u64),
@@ -48,14 +48,14 @@ pub enum LookupKind {
 }
 
 #[derive(Debug, Clone)]
-pub enum CachedValue {
+pub(crate) enum CachedValue {
     Reply(SchemaQueryReply),
     TagIndex(Rc<TagCoreIndex>),
 }
 
 /// The schema cache of one core.
 #[derive(Default)]
-pub struct SchemaCache {
+pub(crate) struct SchemaCache {
     entries: HashMap<SchemaCacheKey, CacheEntry>,
     bytes: usize,
 }
@@ -70,7 +70,7 @@ struct CacheEntry {
 
 impl SchemaCacheKey {
     /// Returns the cache key for a request, or `None` if its reply is not cacheable.
-    pub fn for_request(
+    pub(crate) fn for_request(
         request: &SchemaQuery,
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
@@ -87,7 +87,7 @@ impl SchemaCacheKey {
 
     /// Returns the cache key for a request to another node. Filtered series lookups are cacheable too,
     /// because repeating them remotely costs more than a cache lookup.
-    pub fn for_remote_request(
+    pub(crate) fn for_remote_request(
         request: &SchemaQuery,
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
@@ -130,18 +130,18 @@ impl CachedValue {
 
 impl SchemaCache {
     /// Returns the cached value if it was stored at `schema_version`.
-    pub fn get(&self, key: &SchemaCacheKey, schema_version: u64) -> Option<&CachedValue> {
+    pub(crate) fn get(&self, key: &SchemaCacheKey, schema_version: u64) -> Option<&CachedValue> {
         let entry = self.entries.get(key).filter(|entry| entry.schema_version == schema_version)?;
         Some(&entry.value)
     }
 
     /// Returns the cached value and its schema version, even if it may be stale.
-    pub fn get_unchecked(&self, key: &SchemaCacheKey) -> Option<(u64, CachedValue)> {
+    pub(crate) fn get_unchecked(&self, key: &SchemaCacheKey) -> Option<(u64, CachedValue)> {
         self.entries.get(key).map(|entry| (entry.schema_version, entry.value.clone()))
     }
 
     /// Caches a value, replacing any previous one. Does nothing if the value is too large.
-    pub fn insert(&mut self, key: SchemaCacheKey, schema_version: u64, value: CachedValue) {
+    pub(crate) fn insert(&mut self, key: SchemaCacheKey, schema_version: u64, value: CachedValue) {
         let Some(bytes) = value.bytes().map(|bytes| bytes + key.bytes()) else { return };
         if self.bytes + bytes > BYTES_MAX {
             *self = Self::default();

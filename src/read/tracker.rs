@@ -33,7 +33,7 @@ struct Inner {
 
 /// Determines how the concurrency limit applies to a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdmissionClass {
+pub(crate) enum AdmissionClass {
     Normal,
     /// May use the slots reserved for administrators.
     Administrator,
@@ -51,7 +51,7 @@ struct Running {
 }
 
 /// A guard that unregisters a running query when dropped.
-pub struct QueryGuard {
+pub(crate) struct QueryGuard {
     inner: Rc<Inner>,
     id: u64,
     /// Whether the query counts toward the concurrency limit.
@@ -68,13 +68,13 @@ impl Drop for QueryGuard {
 }
 
 impl QueryGuard {
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
     /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
     /// it cannot be listed earlier.
-    pub fn set_text(&self, text: String) {
+    pub(crate) fn set_text(&self, text: String) {
         if let Some(query) = self.inner.running.borrow_mut().get_mut(&self.id) {
             query.text = text;
         }
@@ -83,7 +83,7 @@ impl QueryGuard {
 
 impl Tracker {
     /// Creates the tracker for `core`. `counts` and `queries_max` are node-wide.
-    pub fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
+    pub(crate) fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
         Self(Rc::new(Inner {
             running: RefCell::default(),
             next_id: Cell::new(core as u64 + 1),
@@ -95,7 +95,7 @@ impl Tracker {
     }
 
     /// Registers a query. Fails if the concurrency limit is reached.
-    pub fn begin(
+    pub(crate) fn begin(
         &self,
         database: &str,
         control: Control,
@@ -151,7 +151,7 @@ impl Tracker {
     }
 
     /// Cancels all queries for shutdown.
-    pub fn cancel_all(&self) {
+    pub(crate) fn cancel_all(&self) {
         for query in self.0.running.borrow().values() {
             query.control.cancel(CancelReason::Shutdown);
         }

@@ -62,7 +62,7 @@ const AUXILIARY_NICE: libc::c_int = 10;
 
 /// Lowers the calling thread's priority below that of the cores, and lets it run on all CPUs of the main
 /// thread. A thread spawned by a core would otherwise inherit that core's single CPU.
-pub fn deprioritize_thread() {
+pub(crate) fn deprioritize_thread() {
     // SAFETY: the calls take integers or a CPU set on the stack with its correct size. A failure changes
     // nothing.
     unsafe {
@@ -81,7 +81,7 @@ pub fn deprioritize_thread() {
 pub const MEMLOCK_BYTES_PER_CORE: u64 = 256 << 10;
 
 /// Minimum locked memory that the executor requires, regardless of the number of cores.
-pub const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
+pub(crate) const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 
 /// The io_uring operations that the cores require.
 const OPERATIONS: [(u8, &str); 9] = [

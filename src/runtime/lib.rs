@@ -31,7 +31,7 @@ use std::time::Duration;
 
 /// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
 /// to 150 µs to wake up and respond to a short request.
-pub const SPIN_WAIT_MAX: Duration = Duration::from_micros(150);
+pub(crate) const SPIN_WAIT_MAX: Duration = Duration::from_micros(150);
 
 /// Time between a core's housekeeping ticks.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,10 +52,10 @@ pub enum Priority {
 }
 
 impl Priority {
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::Control, Self::Ingest, Self::Interactive, Self::Query, Self::Background];
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Control => "control",
             Self::Ingest => "ingest",
@@ -334,7 +334,7 @@ impl Gauges {
     }
 
     #[inline]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

@@ -24,20 +24,20 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay after a failed accept, since the process may be out of file descriptors.
-pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The shutdown signal for the HTTP listeners. Dropping it also triggers it.
-pub struct Stop(flume::Sender<()>);
+pub(crate) struct Stop(flume::Sender<()>);
 
 impl Stop {
     /// Signals the listeners to stop accepting.
-    pub fn trigger(self) {
+    pub(crate) fn trigger(self) {
         drop(self.0);
     }
 }
 
 /// Starts accepting HTTP connections. `handed_over` receives those that other cores accepted for this one.
-pub fn start_listening(
+pub(crate) fn start_listening(
     services: &Services,
     http: &Rc<Http>,
     handed_over: flume::Receiver<Accepted>,
@@ -153,7 +153,7 @@ fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) ->
 
 /// Opens the stream of an accepted connection, performing the TLS handshake if configured. Data that the peer
 /// sent stays readable after it closes its socket.
-pub async fn open(
+pub(crate) async fn open(
     accepted: Accepted,
     tls: Option<Arc<rustls::ServerConfig>>,
     runtime: &Runtime,

@@ -4,12 +4,12 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 /// How long startup waits for an address that is in use, and how often it retries.
-pub const BIND_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const BIND_TIMEOUT: Duration = Duration::from_secs(3);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Retries `check` for up to `wait_max` while the address is in use. The kernel releases a killed process's
 /// io_uring instances and their sockets shortly after it exits, so an immediate restart has to wait.
-pub fn wait_until_free<A: Copy, T>(
+pub(crate) fn wait_until_free<A: Copy, T>(
     check: impl Fn(A) -> std::io::Result<T>,
     address: A,
     wait_max: Duration,

@@ -4,7 +4,7 @@ use super::tls::certificates::Certificates;
 
 /// A core's report to the control thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub(crate) enum Event {
     Serving,
     Finished,
     Closed,
@@ -13,7 +13,7 @@ pub enum Event {
 
 /// A command from the control thread to a core.
 #[derive(Clone)]
-pub enum ControlCommand {
+pub(crate) enum ControlCommand {
     /// Use these certificates for new connections.
     ReloadCertificates(Certificates),
     /// Stop accepting requests and finish those in flight.

@@ -39,7 +39,7 @@ const RPC_MEMORY_DIVISOR: u64 = 2;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A core's startup state, which is moved to its thread.
-pub struct CoreMain {
+pub(crate) struct CoreMain {
     pub config: Config,
     pub setup: CoreSetup,
     pub data_dir: PathBuf,
@@ -61,7 +61,7 @@ pub struct CoreMain {
 }
 
 impl CoreMain {
-    pub async fn run(self, runtime: Runtime) {
+    pub(crate) async fn run(self, runtime: Runtime) {
         let (events, failed) = (self.events.clone(), self.setup.barrier.failure_reporter());
         let core = self.setup.endpoint.core();
         if let Err(error) = self.try_run(runtime).await {

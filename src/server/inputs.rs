@@ -32,7 +32,7 @@ use crate::write::Consistency;
 
 /// One core's bound sockets, each with the index of its configuration section.
 #[derive(Default)]
-pub struct InputSockets {
+pub(crate) struct InputSockets {
     tcp: Vec<(usize, OwnedFd)>,
     udp: Vec<(usize, OwnedFd)>,
     /// TCP or UDP, depending on the section's `protocol`.
@@ -43,10 +43,10 @@ pub struct InputSockets {
 
 /// Collects statistics from a core's listeners.
 #[derive(Default)]
-pub struct ListenerStats(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
+pub(crate) struct ListenerStats(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
 
 impl ListenerStats {
-    pub fn statistics(&self) -> Vec<TaggedStats> {
+    pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
         self.0.borrow().iter().map(|count| count()).collect()
     }
 
@@ -56,7 +56,7 @@ impl ListenerStats {
 }
 
 /// Validates the settings of enabled listeners.
-pub fn validate_config(config: &Config) -> Result<(), String> {
+pub(crate) fn validate_config(config: &Config) -> Result<(), String> {
     for section in config.tcp.iter().filter(|section| section.enabled) {
         precision(&section.precision)?;
     }
@@ -83,7 +83,7 @@ fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, String> {
 }
 
 /// Binds one socket per core for each enabled listener.
-pub fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
+pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
     let mut all: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
     let tcp = |address: &str| bind_all(address, cores, true, 0);
     for (position, section) in config.tcp.iter().enumerate().filter(|(_, section)| section.enabled) {
@@ -195,7 +195,7 @@ fn templates(section: &tidemark_config::Graphite) -> Result<Templates, String> {
 }
 
 /// Starts every enabled listener on this core.
-pub fn start(
+pub(crate) fn start(
     services: &Rc<Services>,
     config: &Config,
     sockets: InputSockets,

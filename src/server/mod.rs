@@ -11,7 +11,7 @@ pub mod bootstrap;
 mod control;
 mod core_main;
 mod inputs;
-pub mod process;
+pub(crate) mod process;
 mod registry;
 pub mod rpc_dispatch;
 pub mod rpc_listener;

@@ -29,7 +29,7 @@ use crate::stats::history::History;
 
 /// The services that other cores can call on this core. Most are set only after its store is open.
 #[derive(Default)]
-pub struct ServiceRegistry {
+pub(crate) struct ServiceRegistry {
     pub services: OnceCell<Rc<Services>>,
     pub http: OnceCell<Rc<Http>>,
     /// The other nodes.
@@ -48,7 +48,7 @@ pub struct ServiceRegistry {
 
 impl ServiceRegistry {
     /// Updates the peer list from the cluster metadata.
-    pub fn update_peers(&self) {
+    pub(crate) fn update_peers(&self) {
         if let (Some(peers), Some(services)) = (self.peers.get(), self.services.get()) {
             peers.update_membership(NodeId(services.cores.node()), &services.cores.view().current());
         }

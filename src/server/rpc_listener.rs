@@ -23,7 +23,7 @@ use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
-pub fn access(config: &Config) -> Result<RpcAuth, String> {
+pub(crate) fn access(config: &Config) -> Result<RpcAuth, String> {
     let secret = config.nodes.shared_secret.as_bytes();
     let secret = (!secret.is_empty()).then(|| Secret::new(secret));
     Ok(RpcAuth { secret, tls: tls::for_nodes(config)?, ..RpcAuth::default() })
@@ -31,7 +31,7 @@ pub fn access(config: &Config) -> Result<RpcAuth, String> {
 
 /// Binds one RPC socket per core and returns them with their address. If binding fails, returns an error for
 /// a node that must join a cluster. Otherwise the failure is logged, and sockets and address are `None`.
-pub fn bind(
+pub(crate) fn bind(
     config: &Config,
     auth: &RpcAuth,
     cores: usize,
@@ -70,7 +70,7 @@ fn bind_all(config: &Config, access: &RpcAuth, cores: usize) -> Result<(Vec<Owne
 
 /// Returns the address to advertise for a listener. Uses `hostname` if it is set, and the system's host name
 /// for a wildcard address. Loopback addresses are returned unchanged.
-pub fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
+pub(crate) fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
     let Some(address) = address else { return String::new() };
     if address.ip().is_loopback() || config.hostname.is_empty() && !address.ip().is_unspecified() {
         return address.to_string();

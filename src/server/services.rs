@@ -50,7 +50,7 @@ pub(super) struct Services {
 
 impl Services {
     /// `body_bytes_max` and `query_bytes_max` limit this core's memory for request bodies and queries.
-    pub fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
+    pub(crate) fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
         let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
         cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let bodies = Pool::new(body_bytes_max);
@@ -60,7 +60,7 @@ impl Services {
         Self { cores, config, writer, executor, credentials: Rc::default(), connections, bodies }
     }
 
-    pub fn http_dependencies(&self) -> HttpDependencies {
+    pub(crate) fn http_dependencies(&self) -> HttpDependencies {
         HttpDependencies {
             cores: self.cores.clone(),
             config: Rc::clone(&self.config),
@@ -73,7 +73,7 @@ impl Services {
     }
 
     /// Opens the rejected-lines log. On failure, the node runs without it.
-    pub async fn open_rejects<D: Disk>(
+    pub(crate) async fn open_rejects<D: Disk>(
         &self,
         disk: D,
         pending: Rc<RejectBuffer>,
@@ -95,7 +95,7 @@ impl Services {
     }
 
     /// Starts forwarding this core's writes to subscriptions. Returns `None` if they are disabled.
-    pub fn start_subscriber(&self, tls: Option<Arc<rustls::ClientConfig>>) -> Option<Subscriber> {
+    pub(crate) fn start_subscriber(&self, tls: Option<Arc<rustls::ClientConfig>>) -> Option<Subscriber> {
         let section = &self.config.subscriber;
         if !section.enabled {
             return None;
@@ -115,7 +115,7 @@ impl Services {
 
     /// Runs continuous queries while this node is the leader, so that each interval is computed once.
     /// Returns the queue for manual runs, or `None` if continuous queries are disabled.
-    pub fn start_continuous_queries(&self, meta: MetaStore) -> Option<flume::Sender<RunRequest>> {
+    pub(crate) fn start_continuous_queries(&self, meta: MetaStore) -> Option<flume::Sender<RunRequest>> {
         let config = &self.config;
         let section = &config.continuous_queries;
         if !section.enabled {
@@ -151,7 +151,7 @@ impl Services {
     }
 
     /// Starts retention enforcement, shard precreation and self-monitoring. Called only on core 0.
-    pub fn start_periodic_tasks(&self) {
+    pub(crate) fn start_periodic_tasks(&self) {
         let (cores, config) = (&self.cores, &self.config);
         let runtime = cores.runtime();
         if config.retention.enabled {

@@ -11,7 +11,7 @@ use super::{bootstrap, inputs};
 
 /// A core's sockets, bound but not yet listening.
 #[derive(Default)]
-pub struct Sockets {
+pub(crate) struct Sockets {
     pub http: Option<OwnedFd>,
     pub unix: Option<OwnedFd>,
     /// The RPC socket.
@@ -20,7 +20,7 @@ pub struct Sockets {
 }
 
 /// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
-pub fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
+pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut bound = None;
     if config.http.enabled {

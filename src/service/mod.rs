@@ -2,9 +2,9 @@
 //! work as a pure function of the cluster metadata, and proposes commands. It holds no state that must
 //! survive a restart.
 
-pub mod continuous_query;
-pub mod monitor;
-pub mod precreate;
-pub mod rejects;
-pub mod retention;
-pub mod subscriber;
+pub(crate) mod continuous_query;
+pub(crate) mod monitor;
+pub(crate) mod precreate;
+pub(crate) mod rejects;
+pub(crate) mod retention;
+pub(crate) mod subscriber;

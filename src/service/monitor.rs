@@ -18,7 +18,7 @@ const POLICY: &str = "monitor";
 const POLICY_DURATION_NS: i64 = 168 * 3_600_000_000_000;
 
 /// Stores statistics periodically until the core shuts down.
-pub async fn run(cores: Cores, writer: Rc<Writer<WriteBackend>>, config: Rc<Config>) {
+pub(crate) async fn run(cores: Cores, writer: Rc<Writer<WriteBackend>>, config: Rc<Config>) {
     let interval = config.monitor.store_interval.std().max(Duration::from_secs(1));
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     loop {

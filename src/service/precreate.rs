@@ -10,7 +10,7 @@ use crate::cores::Cores;
 use crate::write::WriteBackend;
 
 /// Precreates shard groups periodically until the core shuts down.
-pub async fn run(
+pub(crate) async fn run(
     cores: Cores,
     owners: WriteBackend,
     check_interval: Duration,
@@ -75,7 +75,7 @@ fn due_commands(
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use std::sync::Arc;
 
     use tidemark_meta::apply::apply;
@@ -83,10 +83,10 @@ pub mod tests {
 
     use super::*;
 
-    pub const HOUR: i64 = 3_600 * 1_000_000_000;
+    pub(crate) const HOUR: i64 = 3_600 * 1_000_000_000;
 
     /// Returns metadata with one database, one retention policy and one shard group.
-    pub fn with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
+    pub(crate) fn with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
         let mut data = ClusterMeta::default();
         let spec = RetentionPolicySpec { duration: Some(duration), ..RetentionPolicySpec::default() };
         let commands = [

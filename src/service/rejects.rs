@@ -58,13 +58,13 @@ type Entry = (Option<DatabaseId>, Reject);
 /// Lines that are not on disk yet. They can arrive before the journal is open, because other cores may
 /// already be serving.
 #[derive(Default)]
-pub struct RejectBuffer {
+pub(crate) struct RejectBuffer {
     rejects: RefCell<Vec<Entry>>,
     bytes: Cell<u64>,
 }
 
 impl RejectBuffer {
-    pub fn add(&self, rejects: Vec<(DatabaseId, Reject)>) {
+    pub(crate) fn add(&self, rejects: Vec<(DatabaseId, Reject)>) {
         for (database, reject) in rejects {
             let bytes = self.bytes.get() + estimated_size(&reject);
             if bytes > BUFFER_BYTES_MAX {
@@ -81,7 +81,7 @@ impl RejectBuffer {
     }
 }
 
-pub struct RejectStore<D: Disk> {
+pub(crate) struct RejectStore<D: Disk> {
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
@@ -100,7 +100,7 @@ fn estimated_size(reject: &Reject) -> u64 {
 }
 
 impl<D: Disk> RejectStore<D> {
-    pub async fn open(disk: D, buffer: Rc<RejectBuffer>, view: View) -> Result<Self> {
+    pub(crate) async fn open(disk: D, buffer: Rc<RejectBuffer>, view: View) -> Result<Self> {
         let mut replay = Replay::open(disk.clone(), DIR, journal_options()).await?;
         let mut segments = VecDeque::new();
         while let Some(record) = replay.next().await? {
@@ -123,7 +123,7 @@ impl<D: Disk> RejectStore<D> {
     }
 
     /// Periodically flushes buffered lines and removes old ones, until the core shuts down.
-    pub async fn run(self: Rc<Self>, runtime: Runtime) {
+    pub(crate) async fn run(self: Rc<Self>, runtime: Runtime) {
         loop {
             runtime.sleep(FLUSH_INTERVAL).await;
             if let Err(error) = self.flush(runtime.wall_ns()).await {
@@ -174,7 +174,7 @@ impl<D: Disk> RejectStore<D> {
     }
 
     /// Returns the lines of a database, newest first. An empty name selects all databases.
-    pub async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
+    pub(crate) async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
         let _guard = self.access.lock().await;
         let meta = self.view.current();
         let is_wanted = |(id, reject): &Entry| {
@@ -203,7 +203,7 @@ impl<D: Disk> RejectStore<D> {
         Ok(found)
     }
 
-    pub async fn close(&self, now_ns: i64) -> Result<()> {
+    pub(crate) async fn close(&self, now_ns: i64) -> Result<()> {
         self.flush(now_ns).await?;
         self.journal.close().await
     }

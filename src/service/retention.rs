@@ -14,7 +14,7 @@ use crate::cores::Cores;
 const DELETED_GROUP_RETENTION_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
 
 /// Enforces retention periodically until the core shuts down.
-pub async fn run(cores: Cores, check_interval: Duration) {
+pub(crate) async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
         if cores.is_leader().await {
@@ -24,7 +24,7 @@ pub async fn run(cores: Cores, check_interval: Duration) {
 }
 
 /// Deletes expired shard groups and prunes long-deleted ones from the metadata.
-pub async fn enforce(cores: &Cores, now: i64) {
+pub(crate) async fn enforce(cores: &Cores, now: i64) {
     let data = cores.view().current();
     for id in expired(&data, now) {
         tracing::info!(shard_group = id.0, "deleting an expired shard group");

@@ -14,7 +14,7 @@ use super::{commands, script, text, watch, words};
 /// Maximum nesting depth of `\i`, which stops scripts that include themselves.
 const SCRIPT_DEPTH_MAX: usize = 16;
 
-pub fn run(session: &mut Session, line: &str) -> Result {
+pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     let line = line.trim().trim_end_matches(';').trim_end();
     let (command, argument) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let argument = argument.trim();

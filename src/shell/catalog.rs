@@ -24,7 +24,7 @@ const LISTS_MAX: usize = 200;
 
 /// Identifies a list of names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum NameList {
+pub(crate) enum NameList {
     Databases,
     Policies {
         database: String,
@@ -50,7 +50,7 @@ pub enum NameList {
 
 /// A schema name to offer as a completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Name {
+pub(crate) struct Name {
     pub text: String,
     /// The data type if the name is a field key, otherwise empty.
     pub field_type: String,
@@ -58,7 +58,7 @@ pub struct Name {
 
 /// The session's name cache. Clones share their state with the line editor's completer.
 #[derive(Clone)]
-pub struct Catalog(Arc<Mutex<State>>);
+pub(crate) struct Catalog(Arc<Mutex<State>>);
 
 struct State {
     /// If `None`, lookups return only cached lists.
@@ -68,37 +68,37 @@ struct State {
 }
 
 impl Catalog {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Arc::new(Mutex::new(State { connection: None, database: String::new(), lists: HashMap::new() })))
     }
 
     /// Switches to a new connection and clears the cache.
-    pub fn connect(&self, connection: Connection) {
+    pub(crate) fn connect(&self, connection: Connection) {
         if let Ok(mut state) = self.0.lock() {
             state.connection = Some(connection);
             state.lists.clear();
         }
     }
 
-    pub fn set_database(&self, database: &str) {
+    pub(crate) fn set_database(&self, database: &str) {
         if let Ok(mut state) = self.0.lock() {
             state.database = database.to_owned();
         }
     }
 
-    pub fn database(&self) -> String {
+    pub(crate) fn database(&self) -> String {
         self.0.lock().map(|state| state.database.clone()).unwrap_or_default()
     }
 
     /// Clears the cache, so that every list is fetched again.
-    pub fn invalidate(&self) {
+    pub(crate) fn invalidate(&self) {
         if let Ok(mut state) = self.0.lock() {
             state.lists.clear();
         }
     }
 
     /// Returns a list from the cache or the server. The list is empty if the lookup fails or times out.
-    pub fn names(&self, list: NameList) -> Arc<[Name]> {
+    pub(crate) fn names(&self, list: NameList) -> Arc<[Name]> {
         let Ok(mut state) = self.0.lock() else { return Arc::new([]) };
         if let Some((fetched_at, ttl, names)) = state.lists.get(&list)
             && fetched_at.elapsed() < *ttl
@@ -117,7 +117,7 @@ impl Catalog {
     }
 
     #[cfg(test)]
-    pub fn insert(&self, list: NameList, names: &[(&str, &str)]) {
+    pub(crate) fn insert(&self, list: NameList, names: &[(&str, &str)]) {
         let names: Vec<Name> = names
             .iter()
             .map(|(text, field_type)| Name { text: (*text).into(), field_type: (*field_type).into() })
@@ -182,7 +182,7 @@ fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
 }
 
 /// Quotes a tag value for use in a `WHERE` clause.
-pub fn quoted_value(value: &str) -> String {
+pub(crate) fn quoted_value(value: &str) -> String {
     quote_string(value)
 }
 

@@ -20,7 +20,7 @@ const LINES_MAX: usize = 12;
 
 const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Purple, Color::Red, Color::Blue];
 
-pub struct Chart {
+pub(crate) struct Chart {
     size: (usize, usize),
     is_terminal: bool,
     lines: Vec<Line>,
@@ -37,7 +37,7 @@ struct Line {
 
 impl Chart {
     /// Creates a chart. `size` is the terminal's columns and rows, or `None` if there is no terminal.
-    pub fn new(size: Option<(usize, usize)>) -> Self {
+    pub(crate) fn new(size: Option<(usize, usize)>) -> Self {
         Self {
             size: size.unwrap_or(DEFAULT_SIZE),
             is_terminal: size.is_some(),

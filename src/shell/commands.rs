@@ -13,7 +13,7 @@ use super::session::{PRECISIONS, Result, Session, ShellError};
 use super::{backslash, editor, words};
 
 /// Runs one input line, which is either a shell command or InfluxQL.
-pub fn run(session: &mut Session, line: &str) -> Result {
+pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     let lower = line.trim().to_lowercase();
     let Some(first) = lower.split_whitespace().next() else {
         return Err(ShellError::Statement("empty input".to_owned()));
@@ -59,7 +59,7 @@ fn argument(lower: &str, command: &str) -> String {
     lower.replace(command, "").trim().trim_end_matches(';').trim().to_owned()
 }
 
-pub fn set_format(session: &mut Session, name: &str) -> Result {
+pub(crate) fn set_format(session: &mut Session, name: &str) -> Result {
     match Format::from_name(name) {
         Some(format) => {
             session.settings.format = format;
@@ -73,7 +73,7 @@ pub fn set_format(session: &mut Session, name: &str) -> Result {
     }
 }
 
-pub fn set_precision(session: &mut Session, name: &str) -> Result {
+pub(crate) fn set_precision(session: &mut Session, name: &str) -> Result {
     if !PRECISIONS.contains(&name) {
         return session
             .print_line(&format!("Unknown precision {name:?}. Please use rfc3339, h, m, s, ms, u or ns."));
@@ -121,7 +121,7 @@ fn auth(session: &mut Session, line: &str) -> Result {
     Ok(())
 }
 
-pub fn use_database(session: &mut Session, line: &str) -> Result {
+pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
     let trimmed = line.trim().trim_end_matches(';');
     let Some((_, names)) = trimmed.split_once(' ') else {
         return session.print_line(&format!("Could not parse database name from {line:?}."));

@@ -121,14 +121,14 @@ const CONSISTENCIES: [&str; 4] = ["any", "one", "quorum", "all"];
 
 /// A completion and the description that the menu shows next to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
+pub(crate) struct Candidate {
     pub text: String,
     pub kind: String,
 }
 
 /// The candidates that can replace `range` of the line.
 #[derive(Debug, PartialEq)]
-pub struct Completion {
+pub(crate) struct Completion {
     pub range: Range<usize>,
     pub candidates: Vec<Candidate>,
 }
@@ -162,7 +162,7 @@ impl Token {
 }
 
 /// Completes the line at the cursor.
-pub fn complete(line: &str, cursor: usize, catalog: &Catalog) -> Completion {
+pub(crate) fn complete(line: &str, cursor: usize, catalog: &Catalog) -> Completion {
     let before = &line[..cursor];
     if before.trim_start().starts_with('\\') || is_in_command_arguments(before) {
         return complete_command(before, catalog);

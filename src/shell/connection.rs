@@ -63,7 +63,7 @@ impl Address {
     }
 
     /// Returns the address as a URL without a trailing slash.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         let scheme = if self.ssl { "https" } else { "http" };
         let host = match self.host.contains(':') {
             true => format!("[{}]", self.host),
@@ -78,7 +78,7 @@ impl Address {
 }
 
 /// Fails if an address has the form `user:password@host`, because later errors quote the address.
-pub fn reject_embedded_password(address: &str) -> Result<(), String> {
+pub(crate) fn reject_embedded_password(address: &str) -> Result<(), String> {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
     match authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
@@ -133,7 +133,7 @@ pub struct QueryRequest {
 
 /// The destination and parameters of a write request.
 #[derive(Debug, Clone, Default)]
-pub struct WriteTarget {
+pub(crate) struct WriteTarget {
     pub database: String,
     pub retention_policy: String,
     /// Empty means nanoseconds.
@@ -177,7 +177,7 @@ impl Connection {
     }
 
     /// Returns a connection to the same server with different credentials.
-    pub fn with_user(&self, username: &str, password: &str) -> Self {
+    pub(crate) fn with_user(&self, username: &str, password: &str) -> Self {
         let target =
             Target { username: username.to_owned(), password: password.to_owned(), ..(*self.target).clone() };
         Self { target: Arc::new(target), ..self.clone() }
@@ -191,7 +191,7 @@ impl Connection {
     }
 
     /// Sends a query and returns an iterator over the response chunks.
-    pub fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
+    pub(crate) fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
         let chunk_size = request.chunk_size.to_string();
         let node = request.node.to_string();
         let mut parameters = vec![("db", request.database.as_str())];
@@ -228,7 +228,7 @@ impl Connection {
         Ok(merged)
     }
 
-    pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+    pub(crate) fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         let parameters = [
             ("db", target.database.as_str()),
             ("rp", target.retention_policy.as_str()),
@@ -330,7 +330,7 @@ impl Connection {
 
 /// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
 /// makes the server cancel the query.
-pub struct ResponseStream {
+pub(crate) struct ResponseStream {
     status: u16,
     documents: Documents,
     is_json: bool,
@@ -375,7 +375,7 @@ impl ResponseStream {
 
     /// Returns whether the body is JSON. Any other body, such as a proxy's error page, is yielded as an error
     /// document.
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.is_json
     }
 }
@@ -450,7 +450,7 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
 }
 
 /// Percent-encodes a query parameter.
-pub fn percent_encode(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     for byte in text.bytes() {
         match byte {

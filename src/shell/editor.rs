@@ -19,7 +19,7 @@ use super::{completion, history, words};
 const MENU: &str = "names";
 
 /// The result of reading from the prompt.
-pub enum Input {
+pub(crate) enum Input {
     Line(String),
     /// The user discarded the line with Ctrl-C.
     Canceled,
@@ -27,12 +27,12 @@ pub enum Input {
     Eof,
 }
 
-pub struct Editor {
+pub(crate) struct Editor {
     reedline: Reedline,
 }
 
 impl Editor {
-    pub fn new(catalog: Catalog, history_file: Option<&Path>) -> Self {
+    pub(crate) fn new(catalog: Catalog, history_file: Option<&Path>) -> Self {
         let menu = IdeMenu::default()
             .with_name(MENU)
             .with_max_completion_height(12)
@@ -62,7 +62,7 @@ impl Editor {
         Self { reedline: line }
     }
 
-    pub fn read(&mut self, prompt: &str) -> std::io::Result<Input> {
+    pub(crate) fn read(&mut self, prompt: &str) -> std::io::Result<Input> {
         match self.reedline.read_line(&ShellPrompt { left: prompt.to_owned() })? {
             Signal::Success(line) => Ok(Input::Line(line)),
             Signal::CtrlC => Ok(Input::Canceled),
@@ -71,13 +71,13 @@ impl Editor {
         }
     }
 
-    pub fn history(&self) -> Vec<String> {
+    pub(crate) fn history(&self) -> Vec<String> {
         history::lines(self.reedline.history())
     }
 }
 
 /// Prompts for one line without saving it to the history. Returns `None` if the user cancels.
-pub fn read_line(prompt: &str) -> std::io::Result<Option<String>> {
+pub(crate) fn read_line(prompt: &str) -> std::io::Result<Option<String>> {
     let temporary_history: Box<dyn History> = Box::new(FileBackedHistory::default());
     let mut line = Reedline::create().with_history(temporary_history);
     match line.read_line(&ShellPrompt { left: prompt.to_owned() })? {
@@ -87,7 +87,7 @@ pub fn read_line(prompt: &str) -> std::io::Result<Option<String>> {
 }
 
 /// Prompts for one line without echoing it. Returns `None` if the user cancels.
-pub fn read_password(prompt: &str) -> std::io::Result<Option<String>> {
+pub(crate) fn read_password(prompt: &str) -> std::io::Result<Option<String>> {
     use crossterm::event::{Event, KeyEventKind, read};
     use std::io::Write;
     let mut stderr = std::io::stderr();

@@ -23,7 +23,7 @@ type Result<T = ()> = std::result::Result<T, String>;
 const CHUNK_ROWS: u64 = 10_000;
 
 /// Exports to the file given by `-path`, or to standard output.
-pub fn run(session: &Session, flags: &Flags) -> Result {
+pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     let format_error = |error: io::Error| format!("{}: {error}", flags.path);
     // A wrong password or database name must not truncate a file that is written in place.
     let mut statements = Vec::new();

@@ -6,7 +6,7 @@ use tidemark_influxql::spans::{SpanKind, spans};
 
 use super::words;
 
-pub struct SyntaxHighlighter;
+pub(crate) struct SyntaxHighlighter;
 
 impl Highlighter for SyntaxHighlighter {
     fn highlight(&self, line: &str, _: usize) -> StyledText {

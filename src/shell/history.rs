@@ -14,7 +14,7 @@ use tidemark_influxql::redact_passwords;
 const LINES_MAX: usize = 10_000;
 
 /// Returns `TIDEMARK_HISTORY` or `~/.tidemark_history`, or `None` if history should not be saved.
-pub fn path() -> Option<PathBuf> {
+pub(crate) fn path() -> Option<PathBuf> {
     if let Some(env_path) = std::env::var_os("TIDEMARK_HISTORY") {
         return (!env_path.is_empty()).then(|| PathBuf::from(env_path));
     }
@@ -24,7 +24,7 @@ pub fn path() -> Option<PathBuf> {
 }
 
 /// Opens the history file. Falls back to in-memory history if there is no path or it cannot be opened.
-pub fn open(path: Option<&Path>) -> Box<dyn History> {
+pub(crate) fn open(path: Option<&Path>) -> Box<dyn History> {
     let inner = path.and_then(|path| {
         let file = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path).ok()?;
         // The path may be a device such as /dev/null, whose mode must not change.
@@ -37,7 +37,7 @@ pub fn open(path: Option<&Path>) -> Box<dyn History> {
 }
 
 /// Returns all entries, oldest first.
-pub fn lines(history: &dyn History) -> Vec<String> {
+pub(crate) fn lines(history: &dyn History) -> Vec<String> {
     let all = history.search(SearchQuery::everything(SearchDirection::Forward, None)).unwrap_or_default();
     all.into_iter().map(|item| item.command_line).collect()
 }

@@ -8,20 +8,20 @@ pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
     /// Installs a SIGINT handler that sets the flag instead of terminating the process.
-    pub fn listen(&self) -> std::io::Result<()> {
+    pub(crate) fn listen(&self) -> std::io::Result<()> {
         signal_hook::flag::register(signal_hook::consts::SIGINT, self.0.clone()).map(|_| ())
     }
 
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
     #[cfg(test)]
-    pub fn set(&self) {
+    pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.store(false, Ordering::Relaxed);
     }
 }

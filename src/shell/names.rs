@@ -2,7 +2,7 @@
 
 /// Parses `db` or `db.rp`, where either name may be double-quoted. Returns `None` if there are more than two
 /// parts.
-pub fn database_and_policy(text: &str) -> Option<(String, String)> {
+pub(crate) fn database_and_policy(text: &str) -> Option<(String, String)> {
     let (mut parts, mut is_quoted) = (vec![String::new()], false);
     for char in text.trim().chars() {
         match char {
@@ -22,7 +22,7 @@ pub fn database_and_policy(text: &str) -> Option<(String, String)> {
 
 /// A parsed `insert` command: an optional destination and the line protocol to write.
 #[derive(Debug, PartialEq)]
-pub struct Insert<'a> {
+pub(crate) struct Insert<'a> {
     pub database: Option<String>,
     pub retention_policy: Option<String>,
     pub line: &'a str,
@@ -30,7 +30,7 @@ pub struct Insert<'a> {
 
 /// Parses `insert [into [db.]rp] line`. As in `influx`, the name after `into` is a retention policy only if a
 /// space follows it.
-pub fn insert(text: &str) -> Result<Insert<'_>, String> {
+pub(crate) fn insert(text: &str) -> Result<Insert<'_>, String> {
     let (word, rest) = identifier(text);
     if !word.eq_ignore_ascii_case("insert") {
         return Err(format!("found {word}, expected INSERT"));

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use super::output_file::OutputKind;
 
 /// The destination of query results.
-pub struct Output {
+pub(crate) struct Output {
     file: Option<BufWriter<File>>,
     pub is_terminal: bool,
     /// True if long results use a pager. Applies only to terminals.
@@ -16,13 +16,13 @@ pub struct Output {
 }
 
 impl Output {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let is_terminal = io::stdout().is_terminal();
         Self { file: None, is_terminal, pager: is_terminal }
     }
 
     /// Redirects results to a file, or back to standard output if `path` is `None`.
-    pub fn redirect(&mut self, path: Option<&str>) -> io::Result<()> {
+    pub(crate) fn redirect(&mut self, path: Option<&str>) -> io::Result<()> {
         if let Some(mut file) = self.file.take() {
             file.flush()?;
         }
@@ -34,18 +34,18 @@ impl Output {
     }
 
     /// Returns whether results currently go to a terminal.
-    pub fn writes_to_terminal(&self) -> bool {
+    pub(crate) fn writes_to_terminal(&self) -> bool {
         self.is_terminal && self.file.is_none()
     }
 
     /// Returns the terminal's columns and rows, or `None` if results do not go to a terminal.
-    pub fn size(&self) -> Option<(usize, usize)> {
+    pub(crate) fn size(&self) -> Option<(usize, usize)> {
         let (columns, lines) = crossterm::terminal::size().ok().filter(|_| self.writes_to_terminal())?;
         Some((usize::from(columns.max(20)), usize::from(lines.max(5))))
     }
 
     /// Returns a writer for one response.
-    pub fn begin(&mut self, may_page: bool) -> ResultWriter<'_> {
+    pub(crate) fn begin(&mut self, may_page: bool) -> ResultWriter<'_> {
         let lines = self.size().filter(|_| may_page && self.pager).map(|(_, lines)| lines);
         match &mut self.file {
             Some(file) => ResultWriter::Direct(Box::new(file)),
@@ -62,7 +62,7 @@ impl Output {
 }
 
 /// Writes one response, and starts a pager if the output exceeds the screen.
-pub enum ResultWriter<'a> {
+pub(crate) enum ResultWriter<'a> {
     Direct(Box<dyn Write + 'a>),
     /// Buffers the output while it still fits on the screen.
     Buffered {
@@ -74,7 +74,7 @@ pub enum ResultWriter<'a> {
 
 impl ResultWriter<'_> {
     /// Writes any buffered output, and waits for the pager to exit if one was started.
-    pub fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         self.flush()?;
         if let Self::Buffered { text, .. } = &mut self {
             let mut stdout = io::stdout().lock();
@@ -138,6 +138,6 @@ fn start_pager() -> Option<Child> {
 }
 
 /// Returns whether the reader closed the pipe, as in `tidemark … | head`. This is not a failure.
-pub fn is_closed_pipe(error: &io::Error) -> bool {
+pub(crate) fn is_closed_pipe(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }

@@ -14,7 +14,7 @@ const HEAD_BYTES: u64 = 4096;
 
 /// The purpose of an output file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OutputKind {
+pub(crate) enum OutputKind {
     /// `-export` and `inspect export`.
     Export,
     /// `-rejects`.
@@ -25,7 +25,7 @@ pub enum OutputKind {
 
 impl OutputKind {
     /// Opens and truncates a file. Export and rejects files get mode 0600.
-    pub fn create(self, path: &Path) -> io::Result<File> {
+    pub(crate) fn create(self, path: &Path) -> io::Result<File> {
         let file = self.append(path)?;
         if file.metadata()?.is_file() {
             file.set_len(0)?;
@@ -34,7 +34,7 @@ impl OutputKind {
     }
 
     /// Opens a file like [`create`](Self::create), but without truncating it.
-    pub fn append(self, path: &Path) -> io::Result<File> {
+    pub(crate) fn append(self, path: &Path) -> io::Result<File> {
         self.check(path)?;
         let mode = if self == Self::Results { 0o666 } else { 0o600 };
         let file = File::options().create(true).append(true).mode(mode).open(path)?;
@@ -46,7 +46,7 @@ impl OutputKind {
     }
 
     /// Fails if `path` is a file that this kind of output must not replace.
-    pub fn check(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn check(self, path: &Path) -> io::Result<()> {
         // Devices and pipes have no content to lose.
         let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
         if has_content && !self.matches_content(File::open(path)?)? {

@@ -10,7 +10,7 @@ const DISPLAY_DELAY: Duration = Duration::from_millis(500);
 
 /// The spinner of a running query. Cheap to clone.
 #[derive(Clone)]
-pub struct QueryProgress(Arc<Mutex<State>>);
+pub(crate) struct QueryProgress(Arc<Mutex<State>>);
 
 struct State {
     started: Instant,
@@ -19,19 +19,19 @@ struct State {
 }
 
 impl QueryProgress {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Arc::new(Mutex::new(State { started: Instant::now(), rows: 0, bar: None })))
     }
 
     /// Adds to the count of rows received.
-    pub fn add_rows(&self, rows: u64) {
+    pub(crate) fn add_rows(&self, rows: u64) {
         if let Ok(mut state) = self.0.lock() {
             state.rows += rows;
         }
     }
 
     /// Redraws the spinner, unless the query has run for less than [`DISPLAY_DELAY`].
-    pub fn tick(&self) {
+    pub(crate) fn tick(&self) {
         let Ok(mut state) = self.0.lock() else { return };
         if state.started.elapsed() < DISPLAY_DELAY {
             return;
@@ -48,7 +48,7 @@ impl QueryProgress {
     }
 
     /// Erases the spinner.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if let Ok(mut state) = self.0.lock()
             && let Some(bar) = state.bar.take()
         {
@@ -58,7 +58,7 @@ impl QueryProgress {
 }
 
 /// Creates the progress bar for an import of `total` bytes, or a spinner if the size is unknown.
-pub fn import_bar(total: Option<u64>) -> ProgressBar {
+pub(crate) fn import_bar(total: Option<u64>) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr());
     bar.set_style(match total {
         Some(_) => style("{bar:30} {percent:>3} % of {total_bytes}  {msg}  {eta} left"),
@@ -68,7 +68,7 @@ pub fn import_bar(total: Option<u64>) -> ProgressBar {
 }
 
 /// Formats the point count and rate for the import progress bar.
-pub fn import_message(points: u64, elapsed: Duration) -> String {
+pub(crate) fn import_message(points: u64, elapsed: Duration) -> String {
     let rate = points as f64 / elapsed.as_secs_f64().max(0.001);
     format!("{} points, {} points/s", HumanCount(points), HumanCount(rate as u64))
 }

@@ -16,7 +16,7 @@ use super::statement::{caret, qualify_sources};
 
 /// How to display a result.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum View {
+pub(crate) enum View {
     /// Use the session's format and chart settings.
     Settings,
     As(Format),
@@ -24,7 +24,7 @@ pub enum View {
 }
 
 /// Runs one or more statements.
-pub fn run(session: &mut Session, text: &str, view: View) -> Result {
+pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
     let settings = &session.settings;
     let view = match view {
         View::Settings if settings.chart && session.output.writes_to_terminal() => View::Chart,
@@ -175,7 +175,7 @@ fn format_context(session: &Session, format: Format, request: &QueryRequest) -> 
 }
 
 /// Returns a callback that fetches a measurement's tag keys and field types for the `line` format.
-pub fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
+pub(crate) fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
     let connection = connection.clone();
     // Prefer a database that the query names explicitly.
     let database = explicit_database(&request.text).unwrap_or_else(|| request.database.clone());

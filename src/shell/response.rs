@@ -46,7 +46,7 @@ impl QueryResponse {
 
 impl Series {
     /// Returns the tags, sorted by key.
-    pub fn sorted_tags(&self) -> Vec<(&str, &str)> {
+    pub(crate) fn sorted_tags(&self) -> Vec<(&str, &str)> {
         let mut tags: Vec<(&str, &str)> =
             self.tags.iter().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
         tags.sort_unstable();
@@ -54,12 +54,12 @@ impl Series {
     }
 
     /// Returns whether this series has the same name, tags and columns as `other`.
-    pub fn continues(&self, other: &Series) -> bool {
+    pub(crate) fn continues(&self, other: &Series) -> bool {
         self.name == other.name && self.tags == other.tags && self.columns == other.columns
     }
 
     /// Returns a copy of the series without its rows.
-    pub fn header(&self) -> Series {
+    pub(crate) fn header(&self) -> Series {
         Series {
             name: self.name.clone(),
             tags: self.tags.clone(),
@@ -70,7 +70,7 @@ impl Series {
 }
 
 /// Formats a value as unquoted text. Null becomes the empty string.
-pub fn value_to_string(value: &Value) -> String {
+pub(crate) fn value_to_string(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),

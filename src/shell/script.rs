@@ -7,7 +7,7 @@ use super::{commands, words};
 
 /// Runs the `-execute` argument line by line, as `influx` does. An incomplete statement continues on the next
 /// line.
-pub fn run_lines(session: &mut Session, text: &str) -> Result {
+pub(crate) fn run_lines(session: &mut Session, text: &str) -> Result {
     let mut pending = String::new();
     let mut is_empty = true;
     let mut rest = Some(text);
@@ -41,7 +41,7 @@ pub fn run_lines(session: &mut Session, text: &str) -> Result {
 
 /// Runs a script from standard input or a file. As in `influx`, it is sent as one query, unless it contains
 /// shell commands.
-pub fn run(session: &mut Session, text: &str) -> Result {
+pub(crate) fn run(session: &mut Session, text: &str) -> Result {
     let parts = script_parts(text, words::is_command);
     for part in parts {
         let result = match words::is_command(&part) {

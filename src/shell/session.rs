@@ -13,7 +13,7 @@ use super::socket::WaitHooks;
 
 /// The reason why a command stopped.
 #[derive(Debug)]
-pub enum ShellError {
+pub(crate) enum ShellError {
     /// Writing the output failed.
     Output(io::Error),
     /// A statement or command failed, which aborts a script. Interactive users have already seen the error.
@@ -28,11 +28,11 @@ impl From<io::Error> for ShellError {
     }
 }
 
-pub type Result<T = ()> = std::result::Result<T, ShellError>;
+pub(crate) type Result<T = ()> = std::result::Result<T, ShellError>;
 
 /// Session options, most of which the `settings` command prints.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub database: String,
     pub retention_policy: String,
     pub format: Format,
@@ -51,7 +51,7 @@ pub struct Settings {
     pub previous_format: Option<Format>,
 }
 
-pub struct Session {
+pub(crate) struct Session {
     pub connection: Connection,
     pub settings: Settings,
     pub output: Output,
@@ -70,11 +70,11 @@ pub struct Session {
 }
 
 /// The supported timestamp precisions for queries and writes.
-pub const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
+pub(crate) const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
 
 impl Session {
     /// Connects to the server. On failure, returns the message to print before exiting.
-    pub fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
+    pub(crate) fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
         super::connection::reject_embedded_password(&flags.host)?;
         let interrupt = Interrupt::default();
         let output = Output::new();
@@ -126,14 +126,14 @@ impl Session {
     }
 
     /// Points the completion cache at the current server and user.
-    pub fn reconnect_catalog(&mut self) {
+    pub(crate) fn reconnect_catalog(&mut self) {
         // Use a separate interrupt flag, so that canceling a query does not break completion.
         let connection = Connection::new(self.connection.target().clone(), WaitHooks::default());
         self.catalog.connect(connection);
         self.catalog.set_database(&self.settings.database);
     }
 
-    pub fn connect(&mut self, address: &str) -> Result {
+    pub(crate) fn connect(&mut self, address: &str) -> Result {
         let target = self.connection.target().clone();
         let address = match address {
             "" => target.address.clone(),
@@ -156,7 +156,7 @@ impl Session {
     }
 
     /// Returns the prompt, which shows the current database and retention policy.
-    pub fn prompt(&self) -> String {
+    pub(crate) fn prompt(&self) -> String {
         match (self.settings.database.as_str(), self.settings.retention_policy.as_str()) {
             ("", _) => "> ".to_owned(),
             (database, "") => format!("{database}> "),
@@ -165,14 +165,14 @@ impl Session {
     }
 
     /// Prints a line to standard output.
-    pub fn print_line(&self, text: &str) -> Result {
+    pub(crate) fn print_line(&self, text: &str) -> Result {
         let mut stdout = io::stdout().lock();
         writeln!(stdout, "{text}")?;
         Ok(stdout.flush()?)
     }
 
     /// Returns an error that aborts a script. In an interactive session, also prints it.
-    pub fn fail(&self, error: &str) -> Result {
+    pub(crate) fn fail(&self, error: &str) -> Result {
         if self.is_interactive {
             self.print_line(&format!("ERR: {error}"))?;
         }

@@ -33,12 +33,12 @@ pub struct WaitHooks {
 }
 
 impl WaitHooks {
-    pub fn new(interrupt: Interrupt) -> Self {
+    pub(crate) fn new(interrupt: Interrupt) -> Self {
         Self { interrupt, on_poll: Arc::default() }
     }
 
     /// Sets or clears the callback that runs at every poll.
-    pub fn set_poll_callback(&self, callback: Option<Box<dyn FnMut() + Send>>) {
+    pub(crate) fn set_poll_callback(&self, callback: Option<Box<dyn FnMut() + Send>>) {
         if let Ok(mut on_poll) = self.on_poll.lock() {
             *on_poll = callback;
         }
@@ -65,7 +65,7 @@ impl fmt::Debug for WaitHooks {
 
 /// Opens TCP or Unix sockets for the HTTP client.
 #[derive(Debug)]
-pub struct SocketConnector {
+pub(crate) struct SocketConnector {
     /// If set, connect to this Unix socket instead of the URL's host.
     pub unix: Option<PathBuf>,
     pub wait_hooks: WaitHooks,
@@ -141,7 +141,7 @@ impl Socket {
     }
 }
 
-pub struct SocketTransport {
+pub(crate) struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
     wait_hooks: WaitHooks,

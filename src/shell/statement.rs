@@ -9,7 +9,7 @@ use super::words;
 
 /// Whether input is ready to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Completeness {
+pub(crate) enum Completeness {
     /// Contains only whitespace and comments.
     Empty,
     Complete,
@@ -19,7 +19,7 @@ pub enum Completeness {
     Invalid,
 }
 
-pub fn completeness(text: &str) -> Completeness {
+pub(crate) fn completeness(text: &str) -> Completeness {
     let is_significant = |kind| !matches!(kind, SpanKind::Space | SpanKind::Comment);
     let spans = spans(text);
     let Some(last) = spans.iter().rfind(|span| is_significant(span.kind)) else { return Completeness::Empty };
@@ -38,7 +38,7 @@ pub fn completeness(text: &str) -> Completeness {
 /// Adds the session's database and retention policy to every `SELECT` source that omits them, as `influx`
 /// does when a retention policy is selected. Other statements are left as typed, because formatting them
 /// would redact passwords. Fails with the parse error if the text is invalid.
-pub fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
+pub(crate) fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
     parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
     let mut parts = Vec::new();
     for part in split(text) {
@@ -58,7 +58,7 @@ pub fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Re
 }
 
 /// Splits a query into statements at its semicolons.
-pub fn split(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split(text: &str) -> impl Iterator<Item = &str> {
     let mut start = 0;
     let semicolons = spans(text).into_iter().filter(|span| span.kind == SpanKind::Semicolon);
     let ends = semicolons.map(|span| (span.range.start, span.range.end)).chain([(text.len(), text.len())]);
@@ -83,7 +83,7 @@ fn qualify(select: &mut SelectStatement, database: &str, retention_policy: &str)
 
 /// Returns the offending line with a caret under the error, if the message ends with a position such as `at
 /// line 1, char 8`.
-pub fn caret(text: &str, error: &str) -> Option<String> {
+pub(crate) fn caret(text: &str, error: &str) -> Option<String> {
     let position = &error[error.rfind(" at line ")? + 9..];
     let (line, char) = position.split_once(", char ")?;
     let line = text.lines().nth(line.parse::<usize>().ok()?.checked_sub(1)?)?;
@@ -96,7 +96,7 @@ pub fn caret(text: &str, error: &str) -> Option<String> {
 
 /// Splits a script into shell commands and the runs of statements between them. A command is recognized only
 /// where a statement could begin.
-pub fn script_parts(text: &str, is_command: impl Fn(&str) -> bool) -> Vec<String> {
+pub(crate) fn script_parts(text: &str, is_command: impl Fn(&str) -> bool) -> Vec<String> {
     let mut parts = Vec::new();
     let mut pending = String::new();
     let mut rest = text;
@@ -126,7 +126,7 @@ pub fn script_parts(text: &str, is_command: impl Fn(&str) -> bool) -> Vec<String
 
 /// Returns the length of the first line, including its newline. An `insert` can span several lines if it
 /// contains a properly terminated multiline string.
-pub fn end_of_line(text: &str) -> usize {
+pub(crate) fn end_of_line(text: &str) -> usize {
     let first = text.find('\n').map_or(text.len(), |newline| newline + 1);
     if !words::is_insert(&text[..first]) {
         return first;

@@ -11,7 +11,7 @@ use tidemark_line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, detect_utf16};
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Decodes the contents of a script file.
-pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
+pub(crate) fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
     if let Some(order) = detect_utf16(&bytes) {
         let mut text = Vec::new();
         Utf16Reader::new(bytes.as_slice(), order)
@@ -37,7 +37,7 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
 }
 
 /// Returns the error message for a line that is not valid UTF-8.
-pub fn invalid_utf8_message(number: u64, line: &[u8]) -> String {
+pub(crate) fn invalid_utf8_message(number: u64, line: &[u8]) -> String {
     /// Maximum number of characters to quote from the line.
     const PREVIEW_CHARS_MAX: usize = 60;
     let text: String = String::from_utf8_lossy(line).chars().take(PREVIEW_CHARS_MAX).collect();
@@ -49,7 +49,7 @@ pub fn invalid_utf8_message(number: u64, line: &[u8]) -> String {
 }
 
 /// A reader that transcodes UTF-16 to UTF-8.
-pub struct Utf16Reader<R> {
+pub(crate) struct Utf16Reader<R> {
     inner: R,
     order: Utf16,
     /// The bytes of an incomplete character at the end of the previous chunk.
@@ -60,7 +60,7 @@ pub struct Utf16Reader<R> {
 }
 
 impl<R: Read> Utf16Reader<R> {
-    pub fn new(inner: R, order: Utf16) -> Self {
+    pub(crate) fn new(inner: R, order: Utf16) -> Self {
         Self { inner, order, rest: Vec::new(), text: Vec::new(), consumed: 0 }
     }
 

@@ -10,7 +10,7 @@ use super::session::{Result, Session, ShellError};
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-pub fn run(session: &mut Session, argument: &str) -> Result {
+pub(crate) fn run(session: &mut Session, argument: &str) -> Result {
     let (interval, text) = parse_arguments(argument);
     if !text.is_empty() {
         session.last_query = text.to_owned();

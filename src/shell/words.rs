@@ -2,7 +2,7 @@
 //! command is InfluxQL.
 
 /// The name, argument syntax and help text of a shell command.
-pub struct CommandHelp {
+pub(crate) struct CommandHelp {
     pub name: &'static str,
     pub arguments: &'static str,
     pub help: &'static str,
@@ -13,7 +13,7 @@ const fn command(name: &'static str, arguments: &'static str, help: &'static str
 }
 
 /// The commands inherited from `influx`.
-pub const COMMANDS: [CommandHelp; 17] = [
+pub(crate) const COMMANDS: [CommandHelp; 17] = [
     command("connect", "<host:port>", "connects to another node specified by host:port"),
     command("auth", "", "prompts for username and password"),
     command("pretty", "", "toggles pretty print for the json format"),
@@ -38,7 +38,7 @@ pub const COMMANDS: [CommandHelp; 17] = [
 ];
 
 /// The `psql`-style commands.
-pub const BACKSLASH_COMMANDS: [CommandHelp; 20] = [
+pub(crate) const BACKSLASH_COMMANDS: [CommandHelp; 20] = [
     command("\\l", "", "list databases"),
     command("\\c", "<db>[.<rp>]", "use a database"),
     command("\\d", "[measurement]", "list measurements, or a measurement's tags and fields"),
@@ -62,7 +62,7 @@ pub const BACKSLASH_COMMANDS: [CommandHelp; 20] = [
 ];
 
 /// Returns whether a line starts with a shell command.
-pub fn is_command(line: &str) -> bool {
+pub(crate) fn is_command(line: &str) -> bool {
     let line = line.trim_start();
     if line.starts_with('\\') {
         return true;
@@ -72,12 +72,12 @@ pub fn is_command(line: &str) -> bool {
 }
 
 /// Returns whether a line is an `insert` command.
-pub fn is_insert(line: &str) -> bool {
+pub(crate) fn is_insert(line: &str) -> bool {
     line.split_whitespace().next().is_some_and(|first| first.eq_ignore_ascii_case("insert"))
 }
 
 /// Returns the help text for all commands.
-pub fn help() -> String {
+pub(crate) fn help() -> String {
     let mut text = String::from("Usage:\n");
     for (list, separator) in [(&COMMANDS[..], ""), (&BACKSLASH_COMMANDS[..], "\n")] {
         text.push_str(separator);

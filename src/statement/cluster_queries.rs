@@ -25,7 +25,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of an [`RpcMethod::Core`] RPC: a request about a node's queries or status.
 #[derive(Debug, PartialEq)]
-pub enum NodeRequest {
+pub(crate) enum NodeRequest {
     List,
     Kill(u64),
     Report(Topic),
@@ -97,7 +97,7 @@ impl BinaryCodec for QueryInfo {
 binary_enum!(KillOutcome { 0 => Killed, 1 => AlreadyKilled, 2 => Unknown });
 
 /// Handles a request from another node. Returns `None` if this release cannot decode it.
-pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(match decode_exact(body).ok()? {
         NodeRequest::List => encode(&local_queries(cores).await.ok()),
         NodeRequest::Kill(id) => encode(&kill_local(cores, id).await.ok()),
@@ -109,7 +109,7 @@ pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-pub async fn local_queries(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
+pub(crate) async fn local_queries(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
     let requests = (0..cores.count()).map(|core| cores.queries(core));
     let mut all = Vec::new();
     for queries in join_all(requests.collect()).await {
@@ -125,34 +125,34 @@ async fn kill_local(cores: &Cores, id: u64) -> Result<KillOutcome, Error> {
 }
 
 /// The running queries, and the nodes that did not respond.
-pub struct RunningQueries {
+pub(crate) struct RunningQueries {
     pub queries: Vec<RunningQuery>,
     pub unreachable: Vec<String>,
 }
 
 /// The rejected lines, newest first, and the nodes that did not respond.
-pub struct Rejects {
+pub(crate) struct Rejects {
     pub rejects: Vec<Reject>,
     pub unreachable: Vec<String>,
 }
 
 /// A node's access to the queries of the whole cluster.
-pub struct ClusterQueries {
+pub(crate) struct ClusterQueries {
     cores: Cores,
     peers: Peers,
 }
 
 impl ClusterQueries {
-    pub fn new(cores: Cores, peers: Peers) -> Self {
+    pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers }
     }
 
     /// Returns whether a node is unreachable.
-    pub fn is_down(&self, node: NodeId) -> bool {
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
         node != NodeId(self.cores.node()) && !self.peers.is_reachable(node)
     }
 
-    pub async fn list(&self, data: &ClusterMeta) -> Result<RunningQueries> {
+    pub(crate) async fn list(&self, data: &ClusterMeta) -> Result<RunningQueries> {
         let local_node = NodeId(self.cores.node());
         let has_others = data.nodes.len() > 1;
         let others = data.nodes.iter().filter(|node| node.id != local_node);
@@ -181,7 +181,7 @@ impl ClusterQueries {
         Ok(running)
     }
 
-    pub async fn rejects(&self, data: &ClusterMeta, database: &str) -> Result<Rejects> {
+    pub(crate) async fn rejects(&self, data: &ClusterMeta, database: &str) -> Result<Rejects> {
         let local_node = NodeId(self.cores.node());
         let mut found = self.cores.rejects(database.to_owned()).await.map_err(QueryError::Engine)?;
         let others: Vec<&NodeInfo> = data.nodes.iter().filter(|node| node.id != local_node).collect();
@@ -202,7 +202,7 @@ impl ClusterQueries {
     }
 
     /// Kills a query, on the node `host` if given. `local_names` are the host names of this node.
-    pub async fn kill(
+    pub(crate) async fn kill(
         &self,
         data: &ClusterMeta,
         local_names: &[&str],
@@ -268,7 +268,7 @@ impl ClusterQueries {
 }
 
 /// Returns the address that identifies a node in listings.
-pub fn display_address(node: &NodeInfo) -> &str {
+pub(crate) fn display_address(node: &NodeInfo) -> &str {
     if node.tcp_address.is_empty() { &node.http_address } else { &node.tcp_address }
 }
 

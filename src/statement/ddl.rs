@@ -14,13 +14,13 @@ use tidemark_query::error::{QueryError, Result};
 use super::{Environment, normalize};
 
 /// Proposes a command and discards its outcome.
-pub async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
+pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
     environment.propose(command).await?;
     Ok(())
 }
 
 /// Proposes a command, then removes any shards that it dropped.
-pub async fn propose_drop(environment: &impl Environment, command: Command) -> Result<()> {
+pub(crate) async fn propose_drop(environment: &impl Environment, command: Command) -> Result<()> {
     let outcome = environment.propose(command).await?;
     if outcome.dropped_shards.is_empty() {
         return Ok(());
@@ -30,7 +30,7 @@ pub async fn propose_drop(environment: &impl Environment, command: Command) -> R
 
 /// Removes a node from the cluster. Fails if the node is running, because it would keep serving its local
 /// data to clients.
-pub async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
+pub(crate) async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
     if environment.meta().node(id).is_some() && !environment.is_down(id) {
         return Err(QueryError::statement(format!("server {id} is running: stop it first")));
     }
@@ -48,7 +48,7 @@ fn explicit_shard_duration(shard_duration: i64) -> Option<i64> {
     (shard_duration != 0).then_some(shard_duration)
 }
 
-pub async fn create_database(environment: &impl Environment, create: &CreateDatabase) -> Result<()> {
+pub(crate) async fn create_database(environment: &impl Environment, create: &CreateDatabase) -> Result<()> {
     let spec = create.retention_policy.as_ref().map(|policy| RetentionPolicySpec {
         name: policy.name.clone().unwrap_or_default(),
         duration: policy.duration,
@@ -59,7 +59,7 @@ pub async fn create_database(environment: &impl Environment, create: &CreateData
     propose(environment, Command::CreateDatabase { name: create.name.clone(), spec, autocreate }).await
 }
 
-pub async fn create_retention_policy(
+pub(crate) async fn create_retention_policy(
     environment: &impl Environment,
     create: &CreateRetentionPolicy,
 ) -> Result<()> {
@@ -74,7 +74,7 @@ pub async fn create_retention_policy(
         .await
 }
 
-pub async fn alter_retention_policy(
+pub(crate) async fn alter_retention_policy(
     environment: &impl Environment,
     alter: &AlterRetentionPolicy,
 ) -> Result<()> {
@@ -91,7 +91,7 @@ pub async fn alter_retention_policy(
 
 /// Stores the query as canonical text with fully qualified names, so that changing a default does not affect
 /// it.
-pub async fn create_continuous_query(
+pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,
 ) -> Result<()> {
@@ -107,7 +107,11 @@ pub async fn create_continuous_query(
 }
 
 /// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.
-pub async fn drop_continuous_query(environment: &impl Environment, database: &str, name: &str) -> Result<()> {
+pub(crate) async fn drop_continuous_query(
+    environment: &impl Environment,
+    database: &str,
+    name: &str,
+) -> Result<()> {
     if environment.meta().database(database).is_none() {
         return Ok(());
     }
@@ -115,7 +119,10 @@ pub async fn drop_continuous_query(environment: &impl Environment, database: &st
     propose(environment, command).await
 }
 
-pub async fn create_subscription(environment: &impl Environment, create: &CreateSubscription) -> Result<()> {
+pub(crate) async fn create_subscription(
+    environment: &impl Environment,
+    create: &CreateSubscription,
+) -> Result<()> {
     if let Some(url) = create.destinations.iter().find(|url| !is_subscription_url(url)) {
         return Err(QueryError::statement(format!("invalid subscription URL: {}", redact_url(url))));
     }

@@ -15,7 +15,7 @@ use super::{Environment, ddl, delete, user};
 
 /// Per-request state for executing statements.
 #[derive(Debug, Clone)]
-pub struct Context {
+pub(crate) struct Context {
     /// The authenticated user, or `None` if authentication is not required.
     pub user: Option<UserInfo>,
     /// The current time in nanoseconds since the Unix epoch.
@@ -43,7 +43,7 @@ impl Context {
 }
 
 /// Executes one statement and writes its result to `sink`.
-pub async fn execute(
+pub(crate) async fn execute(
     resolved: &ResolvedStatement,
     context: &Context,
     source: &impl DataSource,

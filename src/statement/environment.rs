@@ -11,7 +11,7 @@ use tidemark_query::show::meta::ClusterStatus;
 use super::cluster_queries::{Rejects, RunningQueries};
 
 /// The server operations that statements depend on.
-pub trait Environment {
+pub(crate) trait Environment {
     /// Returns this core's latest cluster metadata.
     fn meta(&self) -> Arc<ClusterMeta>;
 

@@ -116,7 +116,7 @@ fn time_left(timeout: Duration, received_ns: Option<u64>, now_ns: u64) -> Durati
 }
 
 /// Returns whether a statement modifies data or metadata. Such statements produce a warning in GET requests.
-pub fn is_mutation(statement: &Statement) -> bool {
+pub(crate) fn is_mutation(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(select) => select.target.is_some(),
@@ -147,7 +147,7 @@ pub fn is_mutation(statement: &Statement) -> bool {
 }
 
 /// Returns whether a statement's text may contain a password.
-pub fn has_secret(statement: &Statement) -> bool {
+pub(crate) fn has_secret(statement: &Statement) -> bool {
     match statement {
         Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
         Statement::CreateSubscription(create) => {
@@ -202,7 +202,7 @@ impl Executor {
     }
 
     /// Returns the memory that one query may hold on a core.
-    pub fn query_bytes_max(&self) -> u64 {
+    pub(crate) fn query_bytes_max(&self) -> u64 {
         self.0.limits.budget_bytes
     }
 
@@ -211,12 +211,12 @@ impl Executor {
     }
 
     /// Returns the statistics of the statements that this core coordinated.
-    pub fn statistics(&self) -> Vec<StatementStats> {
+    pub(crate) fn statistics(&self) -> Vec<StatementStats> {
         self.0.statistics.list()
     }
 
     /// Returns the collector of node reports for the console.
-    pub fn reports(&self) -> &Reports {
+    pub(crate) fn reports(&self) -> &Reports {
         &self.0.reports
     }
 
@@ -229,7 +229,7 @@ impl Executor {
     }
 
     /// Returns the RPC client for other nodes, or `None` outside a cluster.
-    pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
+    pub(crate) fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
         self.0.peers.nodes()
     }
 

@@ -13,7 +13,7 @@ use crate::cores::Cores;
 use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.
-pub struct IntoWriter<'a> {
+pub(crate) struct IntoWriter<'a> {
     writer: &'a Rc<Writer<WriteBackend>>,
     cores: &'a Cores,
     yield_budget: YieldBudget,
@@ -23,7 +23,7 @@ pub struct IntoWriter<'a> {
 const FIELD_NS: u64 = 50;
 
 impl<'a> IntoWriter<'a> {
-    pub fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores) -> Self {
+    pub(crate) fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores) -> Self {
         Self { writer, cores, yield_budget: YieldBudget::new() }
     }
 }

@@ -6,19 +6,19 @@
 
 pub(crate) mod cluster_queries;
 mod ddl;
-pub mod delete;
+pub(crate) mod delete;
 mod dispatch;
 mod environment;
 pub mod executor;
 mod into;
-pub mod node_environment;
-pub mod node_status;
-pub mod normalize;
+pub(crate) mod node_environment;
+pub(crate) mod node_status;
+pub(crate) mod normalize;
 mod statistics;
 mod user;
 
 #[cfg(test)]
 mod tests;
 
-pub use dispatch::{Context, execute};
-pub use environment::Environment;
+pub(crate) use dispatch::{Context, execute};
+pub(crate) use environment::Environment;

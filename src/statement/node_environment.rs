@@ -19,7 +19,7 @@ use crate::read::remote::Peers;
 use crate::stats;
 
 /// A core's [`Environment`].
-pub struct NodeEnvironment {
+pub(crate) struct NodeEnvironment {
     cores: Cores,
     deletes: Deletes,
     queries: ClusterQueries,
@@ -28,7 +28,7 @@ pub struct NodeEnvironment {
 }
 
 impl NodeEnvironment {
-    pub fn new(cores: Cores, deletes: Deletes, peers: Peers, config: Rc<Config>) -> Self {
+    pub(crate) fn new(cores: Cores, deletes: Deletes, peers: Peers, config: Rc<Config>) -> Self {
         let started_ns = cores.runtime().wall_ns();
         Self { deletes, queries: ClusterQueries::new(cores.clone(), peers), cores, config, started_ns }
     }

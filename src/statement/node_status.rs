@@ -25,7 +25,7 @@ const REPORTED_STATEMENTS_MAX: usize = 200;
 
 /// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
+pub(crate) enum Topic {
     /// Current health, and its history since `since_ms`.
     Health { since_ms: i64 },
     /// Recent warnings and errors from the log.
@@ -61,7 +61,7 @@ impl BinaryCodec for Topic {
 }
 
 /// Returns this node's report as JSON.
-pub async fn local_report(cores: &Cores, topic: Topic) -> String {
+pub(crate) async fn local_report(cores: &Cores, topic: Topic) -> String {
     let report = match topic {
         Topic::Health { since_ms } => health(cores, since_ms).await,
         Topic::Warnings => warnings(cores).await,
@@ -128,19 +128,19 @@ async fn queries(cores: &Cores) -> Value {
 }
 
 /// Collects reports from all nodes.
-pub struct Reports {
+pub(crate) struct Reports {
     cores: Cores,
     peers: Peers,
 }
 
 impl Reports {
-    pub fn new(cores: Cores, peers: Peers) -> Self {
+    pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers }
     }
 
     /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
     /// node does not respond.
-    pub async fn collect_all(&self, data: &ClusterMeta, topic: Topic) -> String {
+    pub(crate) async fn collect_all(&self, data: &ClusterMeta, topic: Topic) -> String {
         let requests = data.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
         format!("[{}]", join_all(requests).await.join(","))
     }

@@ -5,7 +5,7 @@ use tidemark_meta::ClusterMeta;
 use tidemark_query::error::{QueryError, Result};
 
 /// Checks that the database of every source and target exists, and has a default retention policy if needed.
-pub fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {
+pub(crate) fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {
     for source in &select.sources {
         match source {
             Source::Measurement(measurement) => _ = location(measurement, meta)?,
@@ -18,7 +18,7 @@ pub fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {
 
 /// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
 /// query with a missing policy would fail on every run, and only the log would show it.
-pub fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> Result<()> {
+pub(crate) fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> Result<()> {
     for source in &mut select.sources {
         match source {
             Source::Measurement(measurement) => pin_policy(measurement, meta)?,

@@ -15,13 +15,13 @@ const STATEMENTS_MAX: usize = 500;
 const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Default)]
-pub struct Statistics {
+pub(crate) struct Statistics {
     /// Keyed by database and statement text.
     entries: RefCell<HashMap<(String, String), StatementStats>>,
 }
 
 /// The cost and outcome of one statement execution.
-pub struct Execution<'a> {
+pub(crate) struct Execution<'a> {
     pub retention_policy: &'a str,
     pub took_ns: u64,
     pub memory_bytes: u64,
@@ -33,7 +33,7 @@ impl Statistics {
     /// Records an execution. `text` is the possibly truncated statement. `example` returns the complete text,
     /// or `None` if it must not be stored, and is called only if this execution is slower than the stored
     /// example.
-    pub fn record(
+    pub(crate) fn record(
         &self,
         database: &str,
         text: &str,
@@ -65,13 +65,13 @@ impl Statistics {
         }
     }
 
-    pub fn list(&self) -> Vec<StatementStats> {
+    pub(crate) fn list(&self) -> Vec<StatementStats> {
         self.entries.borrow().values().cloned().collect()
     }
 }
 
 /// Merges the statistics of all cores, sorted by descending total time.
-pub fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
+pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
     let mut all: HashMap<(String, String), StatementStats> = HashMap::new();
     for stats in per_core {
         match all.entry((stats.database.clone(), stats.text.clone())) {

@@ -7,7 +7,12 @@ use tidemark_query::error::Result;
 use super::{Environment, ddl};
 
 /// Creates a user. Succeeds if the user already exists with the same password and admin flag.
-pub async fn create(environment: &impl Environment, name: &str, password: &str, admin: bool) -> Result<()> {
+pub(crate) async fn create(
+    environment: &impl Environment,
+    name: &str,
+    password: &str,
+    admin: bool,
+) -> Result<()> {
     if name.is_empty() {
         return Err(MetaError::UsernameRequired.into());
     }
@@ -20,7 +25,7 @@ pub async fn create(environment: &impl Environment, name: &str, password: &str, 
     ddl::propose(environment, Command::CreateUser { name: name.to_owned(), hash, admin }).await
 }
 
-pub async fn set_password(environment: &impl Environment, name: &str, password: &str) -> Result<()> {
+pub(crate) async fn set_password(environment: &impl Environment, name: &str, password: &str) -> Result<()> {
     if environment.meta().user(name).is_none() {
         return Err(MetaError::UserNotFound.into());
     }
@@ -28,11 +33,11 @@ pub async fn set_password(environment: &impl Environment, name: &str, password: 
     ddl::propose(environment, Command::SetPassword { name: name.to_owned(), hash }).await
 }
 
-pub async fn set_admin(environment: &impl Environment, user: &str, admin: bool) -> Result<()> {
+pub(crate) async fn set_admin(environment: &impl Environment, user: &str, admin: bool) -> Result<()> {
     ddl::propose(environment, Command::SetAdmin { user: user.to_owned(), admin }).await
 }
 
-pub async fn set_privilege(
+pub(crate) async fn set_privilege(
     environment: &impl Environment,
     user: &str,
     database: &str,
@@ -43,7 +48,7 @@ pub async fn set_privilege(
 }
 
 /// Revokes a privilege. The remaining privilege stays listed, even if it is `NO PRIVILEGES`.
-pub async fn revoke(
+pub(crate) async fn revoke(
     environment: &impl Environment,
     user: &str,
     database: &str,
@@ -67,7 +72,7 @@ pub async fn revoke(
 }
 
 /// Converts an InfluxQL privilege to its metadata representation.
-pub fn to_meta_privilege(privilege: Privilege) -> MetaPrivilege {
+pub(crate) fn to_meta_privilege(privilege: Privilege) -> MetaPrivilege {
     match privilege {
         Privilege::None => MetaPrivilege::None,
         Privilege::Read => MetaPrivilege::Read,

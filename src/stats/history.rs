@@ -40,12 +40,12 @@ const METRICS: [&str; 15] = [
 const PROCESS_COLUMNS: [&str; 3] = ["process_cpu_ms", "process_resident_memory_bytes", "disk_free_bytes"];
 
 /// Returns the names of a sample's values, in order.
-pub fn columns() -> impl Iterator<Item = &'static str> {
+pub(crate) fn columns() -> impl Iterator<Item = &'static str> {
     METRICS.into_iter().chain(PROCESS_COLUMNS)
 }
 
 /// Builds a sample from the current per-core `metrics` and process state.
-pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
+pub(crate) fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
     let sum = |name: &str| {
         let metric = metrics.iter().find(|metric| metric.name == name);
         metric.map_or(0, |metric| metric.values.iter().sum())
@@ -55,14 +55,14 @@ pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
 }
 
 #[derive(Default)]
-pub struct History {
+pub(crate) struct History {
     /// Each sample's Unix time in milliseconds and its values.
     samples: RefCell<VecDeque<(i64, Vec<u64>)>>,
 }
 
 impl History {
     /// Takes samples until the core stops. `disk` is the data disk.
-    pub async fn run(self: Rc<Self>, cores: Cores, disk: impl Disk) {
+    pub(crate) async fn run(self: Rc<Self>, cores: Cores, disk: impl Disk) {
         loop {
             let free_bytes = disk.free_bytes().await.unwrap_or_default();
             let values = sample(&super::metrics(&super::collect_core_stats(&cores).await), free_bytes);
@@ -80,7 +80,7 @@ impl History {
     }
 
     /// Returns the samples after `time_ms`. The newest sample is always included.
-    pub fn since(&self, time_ms: i64) -> Vec<(i64, Vec<u64>)> {
+    pub(crate) fn since(&self, time_ms: i64) -> Vec<(i64, Vec<u64>)> {
         let samples = self.samples.borrow();
         let first = samples.partition_point(|(time, _)| *time <= time_ms);
         samples.iter().skip(first.min(samples.len().saturating_sub(1))).cloned().collect()

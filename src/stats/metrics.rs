@@ -11,7 +11,7 @@ use super::process;
 use crate::cores::CoreStats;
 
 /// One metric and its current values.
-pub struct Metric {
+pub(crate) struct Metric {
     pub name: String,
     pub(super) help: String,
     pub(super) is_gauge: bool,
@@ -33,7 +33,7 @@ impl Metric {
     }
 
     /// Returns the sum over all cores, in the unit of the metric's name.
-    pub fn total(&self) -> Value {
+    pub(crate) fn total(&self) -> Value {
         self.in_unit(self.values.iter().sum())
     }
 
@@ -186,7 +186,7 @@ fn with_aliases(mut metrics: Vec<Metric>) -> Vec<Metric> {
 }
 
 /// Returns the metrics that have a value for each core.
-pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
+pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let mut metrics = Vec::new();
     let mut push = |name: &str, help: &str, value: &dyn Fn(&CoreStats) -> u64| {
         metrics.push(Metric::new(exported_name(name), help, cores.iter().map(value).collect()));
@@ -208,7 +208,7 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
 }
 
 /// Returns the metrics that have one value for the whole process.
-pub fn process_metrics() -> Vec<Metric> {
+pub(crate) fn process_metrics() -> Vec<Metric> {
     let metric = |name: &str, help, value| Metric {
         is_per_core: false,
         ..Metric::new(name.to_owned(), help, vec![value])
@@ -221,7 +221,7 @@ pub fn process_metrics() -> Vec<Metric> {
 }
 
 /// Formats all metrics in the Prometheus text format.
-pub fn prometheus_text(cores: &[CoreStats]) -> String {
+pub(crate) fn prometheus_text(cores: &[CoreStats]) -> String {
     let mut text = String::with_capacity(32 << 10);
     for metric in metrics(cores).into_iter().chain(process_metrics()) {
         let name = &metric.name;

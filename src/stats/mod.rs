@@ -1,23 +1,23 @@
 //! Exposes the cores' counters: per core for `/metrics`, and summed into InfluxDB's statistics for
 //! `/debug/vars` and `_internal`.
 
-pub mod history;
+pub(crate) mod history;
 mod metrics;
 mod process;
 #[cfg(test)]
 mod reference;
-pub mod shards;
+pub(crate) mod shards;
 
 use hashbrown::HashMap;
 use serde_json::{Value, json};
 use tidemark_config::Config;
 use tidemark_engine::task::join::join_all;
 
-pub use self::metrics::{Metric, metrics, process_metrics, prometheus_text};
+pub(crate) use self::metrics::{Metric, metrics, process_metrics, prometheus_text};
 use crate::cores::{CoreStats, Cores, TaggedStats};
 
 /// A statistic in InfluxDB's format.
-pub struct Statistic {
+pub(crate) struct Statistic {
     /// The JSON key in `/debug/vars`.
     pub key: String,
     /// The measurement name in `_internal`.
@@ -27,13 +27,13 @@ pub struct Statistic {
 }
 
 /// Returns a snapshot of every core's counters. A core that has stopped reports zeros.
-pub async fn collect_core_stats(cores: &Cores) -> Vec<CoreStats> {
+pub(crate) async fn collect_core_stats(cores: &Cores) -> Vec<CoreStats> {
     let requests = (0..cores.count()).map(|core| async move { cores.stats(core).await.unwrap_or_default() });
     join_all(requests.collect()).await
 }
 
 /// Collects the tagged statistics of all cores, summing those with the same name and tags.
-pub async fn collect_tagged(cores: &Cores) -> Vec<Statistic> {
+pub(crate) async fn collect_tagged(cores: &Cores) -> Vec<Statistic> {
     let requests =
         (0..cores.count()).map(|core| async move { cores.tagged_stats(core).await.unwrap_or_default() });
     sum_by_tags(join_all(requests.collect()).await)
@@ -60,7 +60,7 @@ fn sum_by_tags(per_core: Vec<Vec<TaggedStats>>) -> Vec<Statistic> {
 }
 
 /// Returns the InfluxDB monitor statistics that have an equivalent in Tidemark.
-pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
+pub(crate) fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
     let sum = |value: fn(&CoreStats) -> u64| cores.iter().map(value).sum::<u64>() as i64;
     let bind = config.http.bind_address.clone();
     vec![
@@ -155,7 +155,7 @@ pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
 }
 
 /// Returns the fields of Go's `MemStats` that monitoring agents read.
-pub fn go_mem_stats() -> Value {
+pub(crate) fn go_mem_stats() -> Value {
     // Agents expect integers.
     let resident = process::resident_bytes();
     json!({ "Alloc": resident, "HeapAlloc": resident, "HeapInuse": resident, "Sys": resident, "NumGC": 0 })

@@ -12,14 +12,14 @@ use super::Statistic;
 use crate::cores::Cores;
 
 /// The names of the statistics that this module produces.
-pub const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
+pub(crate) const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
 
 /// The number of databases queried concurrently. There may be thousands, each with a small result.
 const CONCURRENT_DATABASES: usize = 64;
 
 /// Returns the statistics of all databases and shards, grouped by database. Shards are omitted if their core
 /// returns an error.
-pub async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
+pub(crate) async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
     let meta = cores.view().current();
     let mut all = Vec::new();
     for databases in meta.databases.chunks(CONCURRENT_DATABASES) {

@@ -16,8 +16,8 @@
 // These macros panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-pub mod backup;
-pub mod common;
+mod backup;
+mod common;
 mod export;
 mod import;
 mod inspect;

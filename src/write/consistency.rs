@@ -16,7 +16,7 @@ pub enum Consistency {
 
 impl Consistency {
     /// Parses the parameter, ignoring case. An empty string selects the default.
-    pub fn from_token(token: &str) -> Option<Self> {
+    pub(crate) fn from_token(token: &str) -> Option<Self> {
         Some(match token.to_ascii_lowercase().as_str() {
             "any" => Self::Any,
             "" | "one" => Self::One,
@@ -27,7 +27,7 @@ impl Consistency {
     }
 
     /// Returns whether a hint counts as an acknowledgment from its replica.
-    pub fn counts_hints(self) -> bool {
+    pub(crate) fn counts_hints(self) -> bool {
         matches!(self, Self::Any | Self::Reachable)
     }
 

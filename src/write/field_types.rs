@@ -13,7 +13,7 @@ use tidemark_engine::store::WriteOutcome;
 use super::{RoutedBatch, WriteError};
 
 /// The source of authoritative field types.
-pub trait TypeAuthority {
+pub(crate) trait TypeAuthority {
     async fn resolve_types(
         &self,
         routed: &RoutedBatch,
@@ -23,7 +23,7 @@ pub trait TypeAuthority {
 
 /// Removes the rows with conflicting field types and reports them in the outcome. Fails if the types cannot
 /// be resolved; the batch must then not be sent.
-pub async fn check(
+pub(crate) async fn check(
     routed: &mut RoutedBatch,
     types: &RefCell<FieldTypes>,
     authority: &impl TypeAuthority,

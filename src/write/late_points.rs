@@ -31,25 +31,25 @@ const RANGES_MAX: usize = 256;
 
 /// A sorted set of at most [`RANGES_MAX`] disjoint time ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TimeRangeSet(Vec<TimeRange>);
+pub(crate) struct TimeRangeSet(Vec<TimeRange>);
 
 impl TimeRangeSet {
-    pub fn new(ranges: &[TimeRange]) -> Self {
+    pub(crate) fn new(ranges: &[TimeRange]) -> Self {
         let mut all = Self::default();
         ranges.iter().for_each(|range| all.add(*range));
         all
     }
 
-    pub fn as_slice(&self) -> &[TimeRange] {
+    pub(crate) fn as_slice(&self) -> &[TimeRange] {
         &self.0
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds a range and merges it with any that it overlaps or touches.
-    pub fn add(&mut self, range: TimeRange) {
+    pub(crate) fn add(&mut self, range: TimeRange) {
         if range.is_empty() {
             return;
         }
@@ -65,7 +65,7 @@ impl TimeRangeSet {
     }
 
     /// Subtracts a range from the set.
-    pub fn remove(&mut self, range: TimeRange) {
+    pub(crate) fn remove(&mut self, range: TimeRange) {
         let remaining = self.0.iter().flat_map(|known| {
             let before = TimeRange::new(known.start, known.end.min(range.start));
             let after = TimeRange::new(known.start.max(range.end), known.end);
@@ -75,7 +75,7 @@ impl TimeRangeSet {
     }
 
     /// Removes everything before `time`.
-    pub fn remove_before(&mut self, time: i64) {
+    pub(crate) fn remove_before(&mut self, time: i64) {
         self.remove(TimeRange::new(i64::MIN, time));
     }
 
@@ -117,7 +117,7 @@ impl LateWatch {
 }
 
 /// Installs new watches on every core of this node, and returns the late ranges recorded for the old ones.
-pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
+pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
     let mut marks = Vec::new();
     for core in 0..cores.count() {
         match cores.exchange_late(core, watches.to_vec()).await {
@@ -138,7 +138,7 @@ pub struct LateTracker {
 
 impl LateTracker {
     /// Replaces the watches and returns the late ranges recorded for the previous ones.
-    pub fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
+    pub(crate) fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
         let previous = self.watched.replace(watches).into_iter();
@@ -148,12 +148,18 @@ impl LateTracker {
             .collect()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.watched.borrow().is_empty()
     }
 
     /// Returns whether a point with timestamp `earliest` may be late for any watch.
-    pub fn may_be_late(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
+    pub(crate) fn may_be_late(
+        &self,
+        database: &str,
+        retention_policy: &str,
+        earliest: i64,
+        now: i64,
+    ) -> bool {
         self.watched.borrow().iter().any(|(watch, _)| {
             earliest < watch.late_before(now)
                 && watch.database == database
@@ -162,7 +168,7 @@ impl LateTracker {
     }
 
     /// Returns a sink that records the late points of a body when it is parsed again.
-    pub fn recorder<'a>(
+    pub(crate) fn recorder<'a>(
         &'a self,
         database: &'a str,
         retention_policy: &'a str,
@@ -253,7 +259,7 @@ impl WriteObserver for ReplicaRecorder<'_> {
 }
 
 /// Records the late points of one body.
-pub struct LateRecorder<'a> {
+pub(crate) struct LateRecorder<'a> {
     late: &'a LateTracker,
     database: &'a str,
     retention_policy: &'a str,
@@ -265,7 +271,7 @@ pub struct LateRecorder<'a> {
 }
 
 impl LateRecorder<'_> {
-    pub fn record(&mut self, point: &Point<'_>) {
+    pub(crate) fn record(&mut self, point: &Point<'_>) {
         let mut watched = self.late.watched.borrow_mut();
         if self.generation != self.late.generation.get() {
             self.generation = self.late.generation.get();

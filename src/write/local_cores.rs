@@ -24,7 +24,7 @@ pub struct LocalCores {
 }
 
 impl LocalCores {
-    pub fn new(cores: Cores, slices: u32) -> Self {
+    pub(crate) fn new(cores: Cores, slices: u32) -> Self {
         Self { cores, slices }
     }
 }

@@ -14,17 +14,17 @@
 //! Nothing is written until the whole body has arrived. The caller either buffers the body or streams it in
 //! ([`streaming`]). A large body is sent in several rounds, so that its batches do not double its memory use.
 
-pub mod consistency;
-pub mod error;
+pub(crate) mod consistency;
+pub(crate) mod error;
 mod field_types;
-pub mod late_points;
-pub mod local_cores;
-pub mod rejects;
-pub mod replicas;
+pub(crate) mod late_points;
+pub(crate) mod local_cores;
+pub(crate) mod rejects;
+pub(crate) mod replicas;
 pub mod router;
 mod stream_queue;
-pub mod streaming;
-pub mod subscription_tap;
+pub(crate) mod streaming;
+pub(crate) mod subscription_tap;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,10 +44,11 @@ pub use consistency::Consistency;
 pub use error::WriteError;
 pub use late_points::LateTracker;
 pub use local_cores::LocalCores;
-pub use rejects::{RejectCollector, Senders};
+pub use rejects::RejectCollector;
+pub(crate) use rejects::Senders;
 pub use replicas::Replicas;
 pub use router::RoutedBatch;
-pub use streaming::StreamingWrite;
+pub(crate) use streaming::StreamingWrite;
 pub use subscription_tap::Taps;
 
 /// The server's write backend.
@@ -168,7 +169,7 @@ impl<B: Backend> Writer<B> {
 
     /// Stores points from another protocol, like [`write_lines`](Self::write_lines). Ignores the request's
     /// precision.
-    pub async fn write_points(
+    pub(crate) async fn write_points(
         &self,
         request: &WriteRequest<'_>,
         points: &Points,

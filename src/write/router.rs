@@ -24,7 +24,7 @@ const BATCHES_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// InfluxDB's error for points older than the retention policy allows.
-pub const BEYOND_POLICY: &str = "points beyond retention policy";
+pub(crate) const BEYOND_POLICY: &str = "points beyond retention policy";
 
 /// Builds the per-shard batches of one write request.
 #[derive(Default)]
@@ -104,12 +104,12 @@ pub struct RoutedBatch {
 }
 
 impl RoutedBatch {
-    pub fn shard(&self) -> &ShardInfo {
+    pub(crate) fn shard(&self) -> &ShardInfo {
         &self.group.shards[self.position]
     }
 
     /// Updates the shard's owners from `meta`. Returns `false` if the shard no longer exists.
-    pub fn refresh_owners(&mut self, metadata: &ClusterMeta) -> bool {
+    pub(crate) fn refresh_owners(&mut self, metadata: &ClusterMeta) -> bool {
         let Some(group) = metadata.live_group(self.group.id) else { return false };
         let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
             return false;
@@ -118,17 +118,17 @@ impl RoutedBatch {
         true
     }
 
-    pub fn is_dropped_in(&self, metadata: &ClusterMeta) -> bool {
+    pub(crate) fn is_dropped_in(&self, metadata: &ClusterMeta) -> bool {
         metadata.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }
 
     /// Returns another batch for the same shard.
-    pub fn with_batch(&self, batch: Batch) -> Self {
+    pub(crate) fn with_batch(&self, batch: Batch) -> Self {
         let write = ShardWrite { shard: self.write.shard, group: self.write.group, batch };
         Self { write, group: Arc::clone(&self.group), position: self.position }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.write.batch.as_bytes().len()
     }
 }
@@ -151,32 +151,32 @@ impl Router {
     }
 
     /// Takes the timestamp that needs a new shard group before parsing can resume.
-    pub fn take_missing(&mut self) -> Option<i64> {
+    pub(crate) fn take_missing(&mut self) -> Option<i64> {
         self.missing.take()
     }
 
     /// Skips points without a shard group from now on. The caller reports the write as failed.
-    pub fn skip_missing(&mut self) {
+    pub(crate) fn skip_missing(&mut self) {
         self.skips_missing = true;
     }
 
     /// Replaces the policy with a newer version that has the missing shard group.
-    pub fn update_policy(&mut self, policy: Arc<RetentionPolicyInfo>) {
+    pub(crate) fn update_policy(&mut self, policy: Arc<RetentionPolicyInfo>) {
         self.policy = Some(policy);
     }
 
     /// Returns whether the batches should be sent before more input is parsed.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
     }
 
     /// Returns the number of points routed since the start of the request.
-    pub fn points(&self) -> u64 {
+    pub(crate) fn points(&self) -> u64 {
         self.points
     }
 
     /// Returns the earliest timestamp of the routed points, if there are any.
-    pub fn earliest(&self) -> Option<i64> {
+    pub(crate) fn earliest(&self) -> Option<i64> {
         (self.points > 0).then_some(self.earliest)
     }
 
@@ -197,7 +197,7 @@ impl Router {
     }
 
     /// Records the rows that an owner dropped.
-    pub fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
+    pub(crate) fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
         if let Some((row, reason)) = &outcome.first {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
             self.drops.record(line, u64::from(outcome.dropped), || describe(reason));
@@ -373,7 +373,7 @@ pub struct DroppedPoints {
 }
 
 impl DroppedPoints {
-    pub fn record(&mut self, line: u32, count: u64, reason: impl FnOnce() -> String) {
+    pub(crate) fn record(&mut self, line: u32, count: u64, reason: impl FnOnce() -> String) {
         self.count += count;
         if self.first.as_ref().is_none_or(|(first, _)| line < *first) {
             self.first = Some((line, reason()));
@@ -381,13 +381,13 @@ impl DroppedPoints {
     }
 
     /// Returns the reason for the first dropped line, if any.
-    pub fn reason(&self) -> Option<&str> {
+    pub(crate) fn reason(&self) -> Option<&str> {
         self.first.as_ref().map(|(_, reason)| reason.as_str())
     }
 }
 
 /// Formats a drop reason as InfluxDB's error message.
-pub fn describe(reason: &DropReason) -> String {
+pub(crate) fn describe(reason: &DropReason) -> String {
     struct Conflict<'a>(&'a FieldTypeConflict);
     impl fmt::Display for Conflict<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

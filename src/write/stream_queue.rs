@@ -11,14 +11,14 @@ use std::rc::Rc;
 use tidemark_engine::task::notify::Signal;
 
 /// Limit on concurrent streaming writes per core. Each holds a parser until its client finishes sending.
-pub const STREAMS_MAX: usize = super::POOLED_BUFFERS_MAX;
+pub(crate) const STREAMS_MAX: usize = super::POOLED_BUFFERS_MAX;
 
 /// A body has priority over later ones for this many bytes. After that, they are interleaved.
 const PRIORITY_BYTES_MAX: usize = 4 << 20;
 
 /// One core's queue of streaming writes. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct StreamQueue(Rc<State>);
+pub(crate) struct StreamQueue(Rc<State>);
 
 #[derive(Default)]
 struct State {
@@ -36,14 +36,14 @@ struct Body {
 }
 
 /// A body's position in the queue.
-pub struct StreamTicket {
+pub(crate) struct StreamTicket {
     queue: StreamQueue,
     body: Rc<Body>,
 }
 
 impl StreamQueue {
     /// Joins the back of the queue. Returns `None` if [`STREAMS_MAX`] bodies are active.
-    pub fn enter(&self) -> Option<StreamTicket> {
+    pub(crate) fn enter(&self) -> Option<StreamTicket> {
         let mut open = self.0.open.borrow_mut();
         if open.len() == STREAMS_MAX {
             return None;
@@ -56,7 +56,7 @@ impl StreamQueue {
 
 impl StreamTicket {
     /// Waits until no earlier body has priority, then awaits `chunk`.
-    pub async fn await_in_turn<T>(&self, chunk: impl Future<Output = T>) -> T {
+    pub(crate) async fn await_in_turn<T>(&self, chunk: impl Future<Output = T>) -> T {
         self.queue.0.unblocked.until(|| !self.is_blocked()).await;
         let mut chunk = pin!(chunk);
         poll_fn(|context| {
@@ -72,13 +72,13 @@ impl StreamTicket {
     }
 
     /// Marks this body as having no input, which lets later bodies proceed.
-    pub fn set_idle(&self) {
+    pub(crate) fn set_idle(&self) {
         self.body.has_input.set(false);
         self.queue.0.unblocked.raise();
     }
 
     /// Records that `bytes` more bytes were read.
-    pub fn record_bytes(&self, bytes: usize) {
+    pub(crate) fn record_bytes(&self, bytes: usize) {
         let before = self.body.bytes.get();
         self.body.bytes.set(before + bytes);
         if before < PRIORITY_BYTES_MAX && before + bytes >= PRIORITY_BYTES_MAX {

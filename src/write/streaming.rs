@@ -15,7 +15,7 @@ use super::{
 };
 
 /// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
-pub struct StreamingWrite<'w, 'r, B: Backend> {
+pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
     writer: &'w Writer<B>,
     request: WriteRequest<'r>,
     parser: Parser,
@@ -30,7 +30,10 @@ impl<B: Backend> Writer<B> {
     /// Starts a streaming write. Returns `None` if the body must be buffered instead: a subscription or
     /// late-point watch needs to parse it again, the retention policy is unknown, or too many streaming
     /// writes are active.
-    pub fn begin_streaming<'w, 'r>(&'w self, request: WriteRequest<'r>) -> Option<StreamingWrite<'w, 'r, B>> {
+    pub(crate) fn begin_streaming<'w, 'r>(
+        &'w self,
+        request: WriteRequest<'r>,
+    ) -> Option<StreamingWrite<'w, 'r, B>> {
         if !self.late.is_empty() || !self.taps.is_empty() {
             return None;
         }
@@ -46,12 +49,12 @@ impl<B: Backend> Writer<B> {
 
 impl<B: Backend> StreamingWrite<'_, '_, B> {
     /// Waits for this body's turn, then awaits its next chunk.
-    pub async fn next<T>(&self, chunk: impl Future<Output = T>) -> T {
+    pub(crate) async fn next<T>(&self, chunk: impl Future<Output = T>) -> T {
         self.ticket.await_in_turn(chunk).await
     }
 
     /// Parses or buffers the next bytes of the body.
-    pub async fn push(&mut self, mut bytes: &[u8]) {
+    pub(crate) async fn push(&mut self, mut bytes: &[u8]) {
         self.ticket.record_bytes(bytes.len());
         if !self.is_stopped && !self.rest.is_empty() {
             // Complete the line that the previous chunk started. Try only up to the next newline, because a
@@ -103,7 +106,7 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
     }
 
     /// Stores all valid points of the completed body. They are durable on success.
-    pub async fn finish(self) -> Result<Written, WriteError> {
+    pub(crate) async fn finish(self) -> Result<Written, WriteError> {
         let Self { writer, request, mut parser, mut router, rest, ticket: turn, .. } = self;
         // The retention policy may have been dropped since the write began. The owners detect dropped shard
         // groups.

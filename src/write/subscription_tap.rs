@@ -34,20 +34,20 @@ pub struct Tap {
 pub struct Taps(RefCell<Vec<Tap>>);
 
 impl Taps {
-    pub fn replace(&self, taps: Vec<Tap>) {
+    pub(crate) fn replace(&self, taps: Vec<Tap>) {
         self.0.replace(taps);
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 
-    pub fn has_tap_for(&self, database: &str, retention_policy: &str) -> bool {
+    pub(crate) fn has_tap_for(&self, database: &str, retention_policy: &str) -> bool {
         self.0.borrow().iter().any(|tap| tap.database == database && tap.retention_policy == retention_policy)
     }
 
     /// Queues lines for every matching tap.
-    pub fn publish(&self, database: &str, retention_policy: &str, lines: &Lines) {
+    pub(crate) fn publish(&self, database: &str, retention_policy: &str, lines: &Lines) {
         for tap in self.0.borrow().iter() {
             if tap.database != database || tap.retention_policy != retention_policy {
                 continue;
@@ -64,13 +64,13 @@ impl Taps {
 
 /// Collects the points of one body as lines.
 #[derive(Default)]
-pub struct LineCollector {
+pub(crate) struct LineCollector {
     bytes: Vec<u8>,
     points: u64,
 }
 
 impl LineCollector {
-    pub fn copy(&mut self, point: &Point<'_>) {
+    pub(crate) fn copy(&mut self, point: &Point<'_>) {
         if point.text.is_empty() {
             point.put_line(&mut self.bytes);
         } else {
@@ -82,7 +82,7 @@ impl LineCollector {
         self.points += 1;
     }
 
-    pub fn into_lines(self) -> Lines {
+    pub(crate) fn into_lines(self) -> Lines {
         Lines { bytes: self.bytes.into(), points: self.points }
     }
 }

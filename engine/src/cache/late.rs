@@ -22,14 +22,14 @@ pub(super) struct ReorderBuffer<'a> {
 }
 
 impl<'a> ReorderBuffer<'a> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { rows: [(0, 0, &[]); WINDOW_ROWS], first: 0, count: 0, last_emitted: i64::MIN }
     }
 
     /// Adds a row, first emitting the earliest row if the buffer is full. Returns false if the new row is
     /// older than a row that was already emitted.
     #[inline]
-    pub fn push(&mut self, row: Row<'a>, out: impl FnOnce(Row<'a>)) -> bool {
+    pub(crate) fn push(&mut self, row: Row<'a>, out: impl FnOnce(Row<'a>)) -> bool {
         if self.count == WINDOW_ROWS {
             out(self.pop());
         }
@@ -44,7 +44,7 @@ impl<'a> ReorderBuffer<'a> {
     }
 
     /// Emits the remaining rows.
-    pub fn finish(mut self, mut out: impl FnMut(Row<'a>)) {
+    pub(crate) fn finish(mut self, mut out: impl FnMut(Row<'a>)) {
         while self.count > 0 {
             out(self.pop());
         }

@@ -24,12 +24,12 @@ pub(super) struct RowLists {
 impl RowLists {
     /// Returns the number of lists. This is less than the index's length if the newest series have no rows in
     /// this generation.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Returns the memory in use, in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         // Only the first page can have less than full capacity.
         let first = self.pages.first().map_or(0, Vec::capacity);
         let lists = first + self.pages.len().saturating_sub(1) * PAGE_LISTS;
@@ -37,7 +37,7 @@ impl RowLists {
     }
 
     /// Appends empty lists until there are `len`.
-    pub fn grow_to(&mut self, len: usize) {
+    pub(crate) fn grow_to(&mut self, len: usize) {
         while self.len < len {
             let (page_at, used) = (self.len / PAGE_LISTS, self.len % PAGE_LISTS);
             if page_at == self.pages.len() {
@@ -55,25 +55,25 @@ impl RowLists {
         }
     }
 
-    pub fn push(&mut self, list: RowList) {
+    pub(crate) fn push(&mut self, list: RowList) {
         let position = self.len as SeriesPosition;
         self.grow_to(self.len + 1);
         self[position] = list;
     }
 
     #[inline]
-    pub fn get(&self, position: SeriesPosition) -> Option<&RowList> {
+    pub(crate) fn get(&self, position: SeriesPosition) -> Option<&RowList> {
         self.pages.get(position as usize / PAGE_LISTS)?.get(position as usize % PAGE_LISTS)
     }
 
     /// Iterates over the lists in position order.
-    pub fn iter(&self) -> impl Iterator<Item = &RowList> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &RowList> {
         self.pages.iter().flatten()
     }
 
     /// Prefetches a list, which may span two CPU cache lines.
     #[inline]
-    pub fn prefetch(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch(&self, position: SeriesPosition) {
         if let Some(page) = self.pages.get(position as usize / PAGE_LISTS) {
             let at = position as usize % PAGE_LISTS;
             prefetch(page, at);

@@ -50,9 +50,9 @@ use crate::model::{Batch, TimeRange, Version};
 use crate::prefetch::prefetch;
 use lists::RowLists;
 
-pub use newest::{NewestRows, OlderRows, newest};
+pub(crate) use newest::{NewestRows, newest};
 pub use read::{ReadSelection, RowCursor};
-pub use row_stats::{RowStats, max_rows_per_part};
+pub(crate) use row_stats::{RowStats, max_rows_per_part};
 pub use transposed::RowBuffer;
 
 const PAGE_BITS: u32 = 16;
@@ -96,7 +96,7 @@ pub struct Cache {
 
 /// Series and shapes that got their first row in a generation.
 #[derive(Debug, Default)]
-pub struct FirstSeen {
+pub(crate) struct FirstSeen {
     pub series: Vec<SeriesPosition>,
     pub shapes: Vec<ShapePosition>,
 }
@@ -147,7 +147,7 @@ struct PendingRow<'a> {
 
 /// The index positions of a batch's series and shapes, valid in every generation of a shard. They are
 /// resolved once per batch, so that inserting a row needs no hash lookup.
-pub struct BatchPositions {
+pub(crate) struct BatchPositions {
     series: Vec<SeriesPosition>,
     /// Each shape's position and field count.
     shapes: Vec<(ShapePosition, u32)>,
@@ -157,7 +157,7 @@ pub struct BatchPositions {
 
 impl BatchPositions {
     /// Looks up the batch's series and shapes, adding new ones to the index.
-    pub fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
+    pub(crate) fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.positions_of(batch);
         let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
         let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
@@ -165,12 +165,12 @@ impl BatchPositions {
     }
 
     /// Returns the index position of entry `series` of the batch's series table.
-    pub fn series_position(&self, series: u32) -> SeriesPosition {
+    pub(crate) fn series_position(&self, series: u32) -> SeriesPosition {
         self.series[series as usize]
     }
 
     /// Returns the counts that inserting the whole batch would produce.
-    pub fn insert_counts(&self, batch: &Batch) -> InsertCounts {
+    pub(crate) fn insert_counts(&self, batch: &Batch) -> InsertCounts {
         let field_count = |shape: u32| u64::from(self.shapes[shape as usize].1);
         let rows = batch.row_count() as u64;
         let values = match self.shapes.len() {
@@ -225,27 +225,27 @@ impl Cache {
     }
 
     /// Returns the series and shapes that the last insert added. Call this after every insert.
-    pub fn take_first_seen(&mut self) -> FirstSeen {
+    pub(crate) fn take_first_seen(&mut self) -> FirstSeen {
         std::mem::take(&mut self.first_seen)
     }
 
     /// Returns the minimum and maximum version of the inserted batches.
-    pub fn versions(&self) -> (Version, Version) {
+    pub(crate) fn versions(&self) -> (Version, Version) {
         self.versions.unwrap_or_default()
     }
 
     /// Resolves conflicting writes by version from now on. Existing rows count as older than all future rows.
-    pub fn track_versions(&mut self) {
+    pub(crate) fn track_versions(&mut self) {
         self.tracks_versions = true;
     }
 
     /// Returns the minimum and maximum batch version, or `None` if versions are not tracked.
-    pub fn tracked_versions(&self) -> Option<(Version, Version)> {
+    pub(crate) fn tracked_versions(&self) -> Option<(Version, Version)> {
         self.versions.filter(|_| self.tracks_versions)
     }
 
     /// Prepares for a replay that may deliver a batch or delete with this version again.
-    pub fn expect_version(&mut self, version: Version) {
+    pub(crate) fn expect_version(&mut self, version: Version) {
         self.track_versions();
         self.record_version(version);
     }
@@ -272,18 +272,18 @@ impl Cache {
         self.rows
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows == 0
     }
 
     /// Returns the number of series that have rows in this generation.
-    pub fn series(&self) -> u64 {
+    pub(crate) fn series(&self) -> u64 {
         self.series
     }
 
     /// Returns a range that covers all timestamps, or an empty range if there are no rows. Deletes do not
     /// shrink it.
-    pub fn time_range(&self) -> TimeRange {
+    pub(crate) fn time_range(&self) -> TimeRange {
         if self.rows == 0 {
             return TimeRange::new(0, 0);
         }
@@ -291,14 +291,14 @@ impl Cache {
     }
 
     /// Returns whether every series and shape of the batch already has rows in this generation.
-    pub fn has_all_series_and_shapes(&self, positions: &BatchPositions) -> bool {
+    pub(crate) fn has_all_series_and_shapes(&self, positions: &BatchPositions) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
         let is_known = |&(shape, _): &(ShapePosition, u32)| self.shape_row_count(shape) > 0;
         positions.shapes.iter().all(is_known) && positions.series.iter().all(|&position| has_rows(position))
     }
 
     /// Returns whether the batches fit even if every row needs a new chunk.
-    pub fn has_capacity_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
+    pub(crate) fn has_capacity_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
         let worst_case_bytes =
             |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
         let needed = batches.into_iter().map(|batch| worst_case_bytes(batch) as u64).sum::<u64>();
@@ -311,7 +311,7 @@ impl Cache {
     }
 
     /// Inserts the rows whose timestamps pass `filter`. Other rows are not counted in the result.
-    pub fn insert_filtered(
+    pub(crate) fn insert_filtered(
         &mut self,
         batch: &Batch,
         positions: &BatchPositions,
@@ -538,19 +538,19 @@ impl Cache {
     }
 
     /// Returns the number of rows with this shape, including duplicate timestamps.
-    pub fn shape_row_count(&self, shape: ShapePosition) -> u64 {
+    pub(crate) fn shape_row_count(&self, shape: ShapePosition) -> u64 {
         self.shape_rows.get(shape as usize).copied().unwrap_or(0)
     }
 
     /// Returns the number of rows of a series, including duplicate timestamps.
     #[inline]
-    pub fn row_count(&self, position: SeriesPosition) -> usize {
+    pub(crate) fn row_count(&self, position: SeriesPosition) -> usize {
         self.lists.get(position).map_or(0, RowList::rows)
     }
 
     /// Deletes the rows of a series within `time` and returns their count. If `before` is set, only rows with
     /// a lower version are deleted.
-    pub fn delete(
+    pub(crate) fn delete(
         &mut self,
         index: &ActiveIndex,
         position: SeriesPosition,
@@ -596,7 +596,7 @@ impl Cache {
 
     /// Migrates to the empty index `to`, which must have the same shapes, and adds the series that have rows
     /// to it.
-    pub fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
+    pub(crate) fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
         let mut lists = RowLists::default();
         for (position, list) in self.lists.iter().enumerate() {
             if list.rows() == 0 {

@@ -25,7 +25,7 @@ const SINGLE_ROW_CHUNKS_MAX: usize = 8;
 
 /// The newest rows of a series and a summary of the others.
 #[derive(Debug)]
-pub struct NewestRows {
+pub(crate) struct NewestRows {
     /// Sorted by timestamp and deduplicated.
     pub rows: Rows,
     pub older: OlderRows,
@@ -35,7 +35,7 @@ pub struct NewestRows {
 
 /// A summary of the rows that are older than those in [`NewestRows`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OlderRows {
+pub(crate) struct OlderRows {
     /// Inclusive bounds on the timestamps.
     pub time_min: i64,
     pub time_max: i64,
@@ -58,7 +58,7 @@ struct GenerationSearch<'a> {
 /// `requested_fields`. `rows` is the number of rows that the query needs, if known.
 ///
 /// Returns `None` if the caller should read the whole series instead.
-pub fn newest(
+pub(crate) fn newest(
     caches: &[&Cache],
     index: &ActiveIndex,
     position: SeriesPosition,

@@ -28,13 +28,13 @@ pub(super) struct OutOfOrderRows {
 
 impl OutOfOrderRows {
     /// Clears the rows and reserves capacity for `rows` new ones.
-    pub fn begin(&mut self, rows: usize) {
+    pub(crate) fn begin(&mut self, rows: usize) {
         self.clear();
         self.times.reserve(rows);
         self.locations.reserve(rows);
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if self.times.len() > RETAINED_ROWS_MAX {
             *self = Self::default();
         }
@@ -44,30 +44,30 @@ impl OutOfOrderRows {
     }
 
     /// Returns the memory in use, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of::<i64>() * self.times.capacity()
             + size_of::<RowLocation>() * self.locations.capacity()
             + self.order.bytes()
     }
 
     #[inline]
-    pub fn push(&mut self, time: i64, location: RowLocation) {
+    pub(crate) fn push(&mut self, time: i64, location: RowLocation) {
         self.times.push(time);
         self.locations.push(location);
     }
 
     /// Performs one step of the sort and returns its estimated cost in nanoseconds. All rows must have been
     /// pushed.
-    pub fn sort_step(&mut self) -> u64 {
+    pub(crate) fn sort_step(&mut self) -> u64 {
         self.order.step(&self.times)
     }
 
-    pub fn is_sorted(&self) -> bool {
+    pub(crate) fn is_sorted(&self) -> bool {
         self.order.is_complete(self.times.len())
     }
 
     /// Iterates over a range of the sorted rows. Rows with equal timestamps are in arrival order.
-    pub fn sorted_range(&self, rows: Range<usize>) -> impl Iterator<Item = (i64, RowLocation)> {
+    pub(crate) fn sorted_range(&self, rows: Range<usize>) -> impl Iterator<Item = (i64, RowLocation)> {
         self.order.positions()[rows].iter().map(|&at| (self.times[at as usize], self.locations[at as usize]))
     }
 }

@@ -54,7 +54,7 @@ impl<'a> ReadSelection<'a> {
     pub const ALL: ReadSelection<'static> = ReadSelection { time: None, wanted: None, with_versions: false };
 
     /// Selects the rows within `time`, without requesting versions.
-    pub fn new(time: TimeRange, wanted: Option<&'a [Vec<u8>]>) -> Self {
+    pub(crate) fn new(time: TimeRange, wanted: Option<&'a [Vec<u8>]>) -> Self {
         Self { time: Some(time), wanted, with_versions: false }
     }
 
@@ -89,13 +89,13 @@ impl RowCursor {
     }
 
     /// Returns the estimated nanoseconds of work done since the previous call.
-    pub fn take_spent_ns(&mut self) -> u64 {
+    pub(crate) fn take_spent_ns(&mut self) -> u64 {
         let spent = self.reading_ns + self.reorder_ns();
         spent - std::mem::replace(&mut self.reported_ns, spent)
     }
 
     /// Returns the estimated extra nanoseconds spent locating, sorting and deduplicating out-of-order rows.
-    pub fn reorder_ns(&self) -> u64 {
+    pub(crate) fn reorder_ns(&self) -> u64 {
         LOCATE_NS * u64::from(self.located) + self.sorting_ns
     }
 }
@@ -186,7 +186,12 @@ impl Cache {
 
     /// Returns a timestamp such that at least `rows` rows within `time` are at or before it, so that the
     /// caller can read only those. Returns `None` if the series is too short for that to pay off.
-    pub fn first_rows_cutoff(&self, position: SeriesPosition, time: TimeRange, rows: usize) -> Option<i64> {
+    pub(crate) fn first_rows_cutoff(
+        &self,
+        position: SeriesPosition,
+        time: TimeRange,
+        rows: usize,
+    ) -> Option<i64> {
         let rows = rows.max(FIRST_ROWS_MIN);
         if self.row_count(position) / FIRST_FACTOR <= rows {
             return None;
@@ -204,20 +209,20 @@ impl Cache {
     }
 
     /// Returns whether a series is out of order and too long to sort in a single [`read`](Self::read).
-    pub fn needs_incremental_sort(&self, position: SeriesPosition) -> bool {
+    pub(crate) fn needs_incremental_sort(&self, position: SeriesPosition) -> bool {
         let list = self.lists.get(position);
         list.is_some_and(|list| list.is_out_of_order() && list.rows() > BLOCKING_SORT_ROWS_MAX)
     }
 
     /// Prefetches the list entry of a series.
     #[inline]
-    pub fn prefetch_list(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_list(&self, position: SeriesPosition) {
         self.lists.prefetch(position);
     }
 
     /// Prefetches the first and last chunks of a series. Call [`prefetch_list`](Self::prefetch_list) first.
     #[inline]
-    pub fn prefetch_rows(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_rows(&self, position: SeriesPosition) {
         let Some(list) = self.lists.get(position) else { return };
         for address in [list.head, list.tail, list.tail + 64] {
             if let Some(page) = self.pages.get((address >> PAGE_BITS) as usize) {

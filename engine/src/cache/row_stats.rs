@@ -10,7 +10,7 @@ use crate::model::TimeRange;
 
 /// The timestamps and distinct shapes of a series' rows.
 #[derive(Debug, Default)]
-pub struct RowStats {
+pub(crate) struct RowStats {
     /// One timestamp per row, in arrival order.
     pub times: Vec<i64>,
     /// The distinct shapes of the rows.
@@ -32,20 +32,25 @@ impl RowStats {
 
 /// Returns the maximum rows per columnar batch that stays within `CELLS_MAX`, given the number of distinct
 /// fields in all rows and the maximum number of fields in one row.
-pub fn max_rows_per_part(width: usize, widest: usize) -> usize {
+pub(crate) fn max_rows_per_part(width: usize, widest: usize) -> usize {
     // In the worst case, no two rows share a field.
     rows_max(width).max((CELLS_MAX / widest.max(1)).isqrt())
 }
 
 impl Cache {
     /// Returns a cursor for [`row_stats_step`](Self::row_stats_step), or `None` if the series has no rows.
-    pub fn begin_row_stats(&self, position: SeriesPosition) -> Option<RowCursor> {
+    pub(crate) fn begin_row_stats(&self, position: SeriesPosition) -> Option<RowCursor> {
         let list = self.lists.get(position).filter(|list| list.rows() > 0)?;
         Some(self.cursor(*list))
     }
 
     /// Adds the next chunk's rows within `time` to `stats`. Returns whether more rows may remain.
-    pub fn row_stats_step(&self, cursor: &mut RowCursor, time: TimeRange, stats: &mut RowStats) -> bool {
+    pub(crate) fn row_stats_step(
+        &self,
+        cursor: &mut RowCursor,
+        time: TimeRange,
+        stats: &mut RowStats,
+    ) -> bool {
         self.read_chunk(cursor, Some(time), |shape, timestamp, _| {
             if time.contains(timestamp) {
                 stats.record(shape, timestamp);

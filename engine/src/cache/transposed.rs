@@ -97,12 +97,12 @@ impl RowBuffer {
     }
 
     /// Applies [`Rows::strip_versions`] to the rows that follow the completed parts.
-    pub fn strip_versions(&mut self, replicated: &Range<Version>) {
+    pub(crate) fn strip_versions(&mut self, replicated: &Range<Version>) {
         self.rows.strip_versions(replicated);
     }
 
     /// Concatenates all parts.
-    pub fn into_rows(self) -> Rows {
+    pub(crate) fn into_rows(self) -> Rows {
         let mut parts = self.parts.into_iter().chain([self.rows]);
         let mut all = parts.next().unwrap_or_default();
         parts.for_each(|part| all.append(&part));
@@ -118,21 +118,21 @@ impl RowBuffer {
     }
 
     /// Removes and returns the first completed part. The final part of a series is never returned here.
-    pub fn take_part(&mut self) -> Option<Rows> {
+    pub(crate) fn take_part(&mut self) -> Option<Rows> {
         self.parts.pop_front()
     }
 
-    pub fn has_part(&self) -> bool {
+    pub(crate) fn has_part(&self) -> bool {
         !self.parts.is_empty()
     }
 
     /// Returns the timestamp of the first row.
-    pub fn first_time(&self) -> Option<i64> {
+    pub(crate) fn first_time(&self) -> Option<i64> {
         self.parts.front().unwrap_or(&self.rows).times.first().copied()
     }
 
     /// Returns the approximate memory in use, in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let rows: usize = self.parts.iter().chain([&self.rows]).map(Rows::bytes).sum();
         (rows + self.out_of_order.bytes()) as u64
     }
@@ -255,19 +255,19 @@ pub(super) struct Transposer<'a> {
 
 impl<'a> Transposer<'a> {
     /// Creates a transposer for a small number of rows in any order.
-    pub fn new(shapes: &'a [Rc<Shape>], wanted: Option<&'a [Vec<u8>]>, capacity: usize) -> Self {
+    pub(crate) fn new(shapes: &'a [Rc<Shape>], wanted: Option<&'a [Vec<u8>]>, capacity: usize) -> Self {
         let mut buffer = RowBuffer { capacity, ..RowBuffer::default() };
         buffer.resume(shapes, wanted, InputOrder::Unlimited)
     }
 
     /// Adds a version column to the output if `batch_versions` is set.
-    pub fn with_versions(mut self, batch_versions: Option<&'a [Version]>) -> Self {
+    pub(crate) fn with_versions(mut self, batch_versions: Option<&'a [Version]>) -> Self {
         self.batch_versions = batch_versions;
         self
     }
 
     #[inline]
-    pub fn push(&mut self, shape: ShapePosition, timestamp: i64, mut values: &[u8]) {
+    pub(crate) fn push(&mut self, shape: ShapePosition, timestamp: i64, mut values: &[u8]) {
         let rows = self.rows.times.len();
         let is_ready = self.layout.shape == Some(shape)
             && rows < self.layout.rows_max
@@ -453,7 +453,7 @@ impl<'a> Transposer<'a> {
     }
 
     /// Returns whether any adjacent rows with the same timestamp were merged.
-    pub fn has_merged(&self) -> bool {
+    pub(crate) fn has_merged(&self) -> bool {
         self.has_merged
     }
 
@@ -469,16 +469,16 @@ impl<'a> Transposer<'a> {
         self.layout.is_merged = false;
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.rows.times.len()
     }
 
     /// Returns the number of fields in the last row's shape.
-    pub fn width(&self) -> usize {
+    pub(crate) fn width(&self) -> usize {
         self.layout.columns.len()
     }
 
-    pub fn finish(mut self) -> Rows {
+    pub(crate) fn finish(mut self) -> Rows {
         self.pad_columns();
         self.rows
     }

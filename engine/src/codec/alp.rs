@@ -39,11 +39,11 @@ pub struct DecimalPlaces(u8);
 
 impl DecimalPlaces {
     /// Returns the on-disk representation.
-    pub fn to_byte(self) -> u8 {
+    pub(crate) fn to_byte(self) -> u8 {
         self.0
     }
 
-    pub fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         ((byte as usize) < POWERS.len()).then_some(Self(byte))
     }
 
@@ -54,13 +54,13 @@ impl DecimalPlaces {
 
     /// Returns the value scaled to an integer, or `None` if it would not round-trip exactly.
     #[inline]
-    pub fn digits(self, value: f64) -> Option<i64> {
+    pub(crate) fn digits(self, value: f64) -> Option<i64> {
         let digits = to_digits(value, self.power());
         is_exact(digits, value, self.power()).then_some(digits)
     }
 
     #[inline]
-    pub fn value(self, digits: i64) -> f64 {
+    pub(crate) fn value(self, digits: i64) -> f64 {
         from_digits(digits, self.power())
     }
 }
@@ -123,7 +123,7 @@ fn is_exact(digits: i64, value: f64, power: f64) -> bool {
 
 /// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
 /// space.
-pub fn search(values: &[f64]) -> Option<DecimalPlaces> {
+pub(crate) fn search(values: &[f64]) -> Option<DecimalPlaces> {
     let step = (values.len() / SAMPLE).max(1);
     let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE).collect();
     let mut best = None;
@@ -150,7 +150,11 @@ pub fn search(values: &[f64]) -> Option<DecimalPlaces> {
 
 /// Converts `values` into `digits` and returns the positions of the exceptions. Each exception's slot repeats
 /// a neighboring value's digits.
-pub fn convert_to_digits(values: &[f64], places: DecimalPlaces, digits: &mut SmallBuf<i64>) -> Vec<u16> {
+pub(crate) fn convert_to_digits(
+    values: &[f64],
+    places: DecimalPlaces,
+    digits: &mut SmallBuf<i64>,
+) -> Vec<u16> {
     let power = places.power();
     digits.clear();
     digits.extend(values.iter().map(|&value| to_digits(value, power)));
@@ -176,7 +180,13 @@ pub fn convert_to_digits(values: &[f64], places: DecimalPlaces, digits: &mut Sma
 
 /// Appends an ALP column: `u8 places · varint exception count · positions (u16) · bits (u64) ·
 /// integer-encoded digits`.
-pub fn encode(values: &[f64], places: DecimalPlaces, digits: &[i64], exceptions: &[u16], out: &mut Vec<u8>) {
+pub(crate) fn encode(
+    values: &[f64],
+    places: DecimalPlaces,
+    digits: &[i64],
+    exceptions: &[u16],
+    out: &mut Vec<u8>,
+) {
     out.push(places.to_byte());
     put_varint(out, exceptions.len() as u64);
     for position in exceptions {
@@ -188,7 +198,7 @@ pub fn encode(values: &[f64], places: DecimalPlaces, digits: &[i64], exceptions:
     integer::encode(digits, out);
 }
 
-pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     let bytes = &mut bytes;
     let places =
         DecimalPlaces::from_byte(take_byte(bytes)?).ok_or(DecodeError("invalid ALP decimal places"))?;
@@ -211,13 +221,13 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
 
 /// ALP-RD parameters: the number of right bits and the dictionary of left bits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RdParams {
+pub(crate) struct RdParams {
     right: u32,
     patterns: Vec<u16>,
 }
 
 /// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
-pub fn search_rd(values: &[f64]) -> (RdParams, u64) {
+pub(crate) fn search_rd(values: &[f64]) -> (RdParams, u64) {
     let step = (values.len() / 256).max(1);
     let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
     let mut best = (RdParams { right: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
@@ -244,7 +254,7 @@ pub fn search_rd(values: &[f64]) -> (RdParams, u64) {
 
 /// Appends an ALP-RD column: `u8 right bits · u8 pattern count · patterns (u16) · varint exception count ·
 /// positions (u16) · left bits (u16) · packed ids · packed right bits`.
-pub fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
+pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     let mask = (1u64 << params.right) - 1;
     let mut ids = Vec::with_capacity(values.len());
     let mut exceptions: Vec<(u16, u16)> = Vec::new();
@@ -273,7 +283,7 @@ pub fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     pack(&rights, params.right, out);
 }
 
-pub fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     let bytes = &mut bytes;
     let right = u32::from(take_byte(bytes)?);
     let patterns = usize::from(take_byte(bytes)?);

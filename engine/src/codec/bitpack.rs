@@ -11,18 +11,18 @@ use super::lanes::Lanes;
 
 /// Returns the number of bits needed to represent `value`.
 #[inline]
-pub fn width_of(value: u64) -> u32 {
+pub(crate) fn width_of(value: u64) -> u32 {
     64 - value.leading_zeros()
 }
 
 /// Returns the size in bytes of `count` values of `width` bits.
 #[inline]
-pub fn packed_len(count: usize, width: u32) -> usize {
+pub(crate) fn packed_len(count: usize, width: u32) -> usize {
     (count * width as usize).div_ceil(8)
 }
 
 /// Appends the low `width` bits of each value; the bits above must be zero.
-pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
+pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     if width == 0 {
         return;
     }
@@ -50,13 +50,13 @@ pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
 }
 
 /// Appends `count` unpacked values to `out`. Fails unless `bytes` has exactly the packed length.
-pub fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+pub(crate) fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     unpack_with(bytes, width, count, out, |values| values)
 }
 
 /// Like [`unpack`], but applies `map` to each group of eight values. The last group may be padded with zeros.
 #[inline]
-pub fn unpack_with(
+pub(crate) fn unpack_with(
     bytes: &[u8],
     width: u32,
     count: usize,
@@ -199,7 +199,7 @@ fn write_partial(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
 
 /// Returns the value at index `at`. Bits past the end of `bytes` read as zero.
 #[inline]
-pub fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
+pub(crate) fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
     if width == 0 {
         return 0;
     }

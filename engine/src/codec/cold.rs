@@ -13,14 +13,14 @@ use super::{DecodeError, Values};
 use crate::model::{ColumnData, FieldType};
 
 /// The first byte of a cold column. Hot encodings are numbered from 0.
-pub const PCO: u8 = 128;
+pub(crate) const PCO: u8 = 128;
 
 const LEVEL: usize = 8;
 /// With fewer values, pco's metadata outweighs the savings.
 const VALUES_MIN: usize = 64;
 
 /// Replaces `out[start..]` with the pco encoding of `values` if that is smaller.
-pub fn replace_if_smaller(values: Values<'_>, start: usize, out: &mut Vec<u8>) {
+pub(crate) fn replace_if_smaller(values: Values<'_>, start: usize, out: &mut Vec<u8>) {
     let encoded = match values {
         Values::Float(values) => encode(values),
         Values::Integer(values) => encode(values),
@@ -51,7 +51,7 @@ fn encode<T: Number>(values: &[T]) -> Option<Vec<u8>> {
     is_same.then_some(out)
 }
 
-pub fn decode(field_type: FieldType, bytes: &[u8], count: usize) -> Result<ColumnData, DecodeError> {
+pub(crate) fn decode(field_type: FieldType, bytes: &[u8], count: usize) -> Result<ColumnData, DecodeError> {
     Ok(match field_type {
         FieldType::Float => ColumnData::Float(decode_values(bytes, count)?),
         FieldType::Integer => ColumnData::Integer(decode_values(bytes, count)?),

@@ -54,7 +54,7 @@ pub fn decode_column(field_type: FieldType, bytes: &[u8], count: usize) -> Resul
 
 /// Decodes `count` values and appends them to `data`, which must have type `field_type`. Fails unless `bytes`
 /// contains exactly that many.
-pub fn append_column(
+pub(crate) fn append_column(
     bytes: &[u8],
     count: usize,
     field_type: FieldType,

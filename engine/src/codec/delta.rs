@@ -4,14 +4,14 @@ use super::SmallBuf;
 use super::lanes::Lanes;
 
 /// Replaces `out` with the `values.len() - 1` deltas and returns their minimum and maximum.
-pub fn differences(values: &[i64], out: &mut SmallBuf<i64>) -> (i64, i64) {
+pub(crate) fn differences(values: &[i64], out: &mut SmallBuf<i64>) -> (i64, i64) {
     out.clear();
     out.extend(values.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])));
     min_max(out)
 }
 
 /// Returns the minimum and maximum, or `(0, 0)` for an empty slice.
-pub fn min_max(values: &[i64]) -> (i64, i64) {
+pub(crate) fn min_max(values: &[i64]) -> (i64, i64) {
     let Some(&first) = values.first() else { return (0, 0) };
     values.iter().fold((first, first), |(min, max), &value| (min.min(value), max.max(value)))
 }
@@ -20,14 +20,14 @@ pub fn min_max(values: &[i64]) -> (i64, i64) {
 ///
 /// A scalar loop would make every addition depend on the previous one. Here the sums within a group of four
 /// are independent of earlier groups, and only one addition per group is on the critical path.
-pub struct PrefixSum {
+pub(crate) struct PrefixSum {
     bases: Lanes,
     carry: Lanes,
 }
 
 impl PrefixSum {
     #[inline]
-    pub fn new(first: i64, base: i64) -> Self {
+    pub(crate) fn new(first: i64, base: i64) -> Self {
         Self {
             bases: Lanes::new([1, 2, 3, 4].map(|times| base.wrapping_mul(times))),
             carry: Lanes::all(first),
@@ -36,7 +36,7 @@ impl PrefixSum {
 
     /// Returns the values for the next four residuals.
     #[inline(always)]
-    pub fn next(&mut self, residuals: Lanes) -> Lanes {
+    pub(crate) fn next(&mut self, residuals: Lanes) -> Lanes {
         let sums = residuals.running_sums().add(self.bases);
         let values = sums.add(self.carry);
         self.carry = self.carry.add(sums.last());

@@ -15,7 +15,7 @@ use crate::model::StringColumn;
 
 /// Returns the distinct strings in order of first appearance and the id of each value. Returns `None` if more
 /// than half of the values are distinct.
-pub fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
+pub(crate) fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
     let strings_max = values.len() / 2;
     let mut id_by_string: HashMap<&[u8], u64> = HashMap::new();
     let mut strings = Vec::new();
@@ -35,7 +35,7 @@ pub fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
     Some((strings, ids))
 }
 
-pub fn encode(strings: &[&[u8]], ids: &[u64], out: &mut Vec<u8>) {
+pub(crate) fn encode(strings: &[&[u8]], ids: &[u64], out: &mut Vec<u8>) {
     put_varint(out, strings.len() as u64);
     put_list(strings.iter().copied(), out);
     let width = width_of(strings.len() as u64 - 1);
@@ -43,7 +43,7 @@ pub fn encode(strings: &[&[u8]], ids: &[u64], out: &mut Vec<u8>) {
     pack(ids, width, out);
 }
 
-pub fn decode(
+pub(crate) fn decode(
     mut bytes: &[u8],
     count: usize,
     bytes_max: usize,

@@ -28,7 +28,7 @@ pub struct FloatHint {
 
 impl FloatHint {
     /// Returns the decimal places used for the previous block.
-    pub fn places(&self) -> Option<DecimalPlaces> {
+    pub(crate) fn places(&self) -> Option<DecimalPlaces> {
         self.places
     }
 }

@@ -103,7 +103,7 @@ pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), Deco
 
 /// Like [`decode`], but applies `finish` to the values before appending them.
 #[inline]
-pub fn decode_with(
+pub(crate) fn decode_with(
     mut bytes: &[u8],
     count: usize,
     out: &mut Vec<i64>,

@@ -8,17 +8,17 @@
 use std::mem::MaybeUninit;
 
 #[cfg(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma"))]
-pub use avx2::Lanes;
+pub(crate) use avx2::Lanes;
 #[cfg(not(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma")))]
-pub use plain::Lanes;
+pub(crate) use plain::Lanes;
 
 /// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that it
 /// applies to.
-pub const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
+pub(crate) const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 
 /// Applies `map` to `values` in place, four at a time. The last group is padded with zeros.
 #[inline]
-pub fn map_in_place(values: &mut [i64], mut map: impl FnMut(Lanes) -> Lanes) {
+pub(crate) fn map_in_place(values: &mut [i64], mut map: impl FnMut(Lanes) -> Lanes) {
     let (groups, rest) = values.as_chunks_mut::<4>();
     for group in groups {
         *group = map(Lanes::new(*group)).to_array();
@@ -32,13 +32,13 @@ pub fn map_in_place(values: &mut [i64], mut map: impl FnMut(Lanes) -> Lanes) {
 
 /// Applies `map` to a single value.
 #[inline]
-pub fn map_one(value: i64, map: impl FnOnce(Lanes) -> Lanes) -> i64 {
+pub(crate) fn map_one(value: i64, map: impl FnOnce(Lanes) -> Lanes) -> i64 {
     map(Lanes::all(value)).to_array()[0]
 }
 
 impl Lanes {
     #[inline(always)]
-    pub fn to_array(self) -> [i64; 4] {
+    pub(crate) fn to_array(self) -> [i64; 4] {
         let mut slots = [MaybeUninit::new(0); 4];
         self.write(&mut slots);
         // SAFETY: all four slots are initialized.
@@ -52,7 +52,7 @@ mod avx2 {
     use std::mem::MaybeUninit;
 
     #[derive(Clone, Copy)]
-    pub struct Lanes(__m256i);
+    pub(crate) struct Lanes(__m256i);
 
     /// Wraps intrinsics that operate only on registers and do not access memory.
     macro_rules! registers {
@@ -64,17 +64,17 @@ mod avx2 {
 
     impl Lanes {
         #[inline(always)]
-        pub fn new([a, b, c, d]: [i64; 4]) -> Self {
+        pub(crate) fn new([a, b, c, d]: [i64; 4]) -> Self {
             Self(registers!(_mm256_setr_epi64x(a, b, c, d)))
         }
 
         #[inline(always)]
-        pub fn all(value: i64) -> Self {
+        pub(crate) fn all(value: i64) -> Self {
             Self(registers!(_mm256_set1_epi64x(value)))
         }
 
         #[inline(always)]
-        pub fn write(self, slots: &mut [MaybeUninit<i64>; 4]) {
+        pub(crate) fn write(self, slots: &mut [MaybeUninit<i64>; 4]) {
             // SAFETY: AVX2 is enabled, `slots` is 32 writable bytes, and the store needs no alignment.
             unsafe { _mm256_storeu_si256(slots.as_mut_ptr().cast(), self.0) }
         }
@@ -84,7 +84,7 @@ mod avx2 {
         /// `at[1] - at[0]` and `at[3] - at[2]` must be at most 8, and 16 bytes must be readable at `at[0]`
         /// and at `at[2]`.
         #[inline(always)]
-        pub fn words(bytes: &[u8], at: [usize; 4]) -> Self {
+        pub(crate) fn words(bytes: &[u8], at: [usize; 4]) -> Self {
             let (low, high) = (&bytes[at[0]..at[0] + 16], &bytes[at[2]..at[2] + 16]);
             // SAFETY: AVX2 is enabled, both slices are 16 bytes long, and the loads need no alignment.
             let pairs = unsafe {
@@ -99,7 +99,7 @@ mod avx2 {
         /// Loads eight bytes from each offset in `at`. Offsets are in units of four bytes and must be at
         /// most 6.
         #[inline(always)]
-        pub fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
+        pub(crate) fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
             // SAFETY: AVX2 is enabled, `bytes` is 32 bytes long, and the load needs no alignment.
             let halves = unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) };
             let indices = Self::new(at.map(|at| ((at + 1) << 32 | at) as i64));
@@ -107,24 +107,24 @@ mod avx2 {
         }
 
         #[inline(always)]
-        pub fn shift_right(self, bits: Self) -> Self {
+        pub(crate) fn shift_right(self, bits: Self) -> Self {
             Self(registers!(_mm256_srlv_epi64(self.0, bits.0)))
         }
 
         #[inline(always)]
-        pub fn and(self, other: Self) -> Self {
+        pub(crate) fn and(self, other: Self) -> Self {
             Self(registers!(_mm256_and_si256(self.0, other.0)))
         }
 
         /// Adds lane by lane, wrapping on overflow.
         #[inline(always)]
-        pub fn add(self, other: Self) -> Self {
+        pub(crate) fn add(self, other: Self) -> Self {
             Self(registers!(_mm256_add_epi64(self.0, other.0)))
         }
 
         /// Returns the prefix sums `[a, a + b, a + b + c, a + b + c + d]`.
         #[inline(always)]
-        pub fn running_sums(self) -> Self {
+        pub(crate) fn running_sums(self) -> Self {
             registers!({
                 let pairs = _mm256_add_epi64(self.0, _mm256_slli_si256::<8>(self.0));
                 let second = _mm256_permute4x64_epi64::<0x55>(pairs);
@@ -134,14 +134,14 @@ mod avx2 {
 
         /// Broadcasts the last lane to all lanes.
         #[inline(always)]
-        pub fn last(self) -> Self {
+        pub(crate) fn last(self) -> Self {
             Self(registers!(_mm256_permute4x64_epi64::<0xff>(self.0)))
         }
 
         /// ORs a `table` entry into the upper 32 bits of each of eight values. Each entry's index is the
         /// three bits of `ids` at the corresponding offset in `shifts`, which is in [`SHIFT_ORDER`].
         #[inline(always)]
-        pub fn with_upper(
+        pub(crate) fn with_upper(
             [first, second]: [Self; 2],
             ids: u32,
             shifts: &[u32; 8],
@@ -167,18 +167,18 @@ mod avx2 {
 
         /// Subtracts `other` from each lane, interpreted as an `f64`.
         #[inline(always)]
-        pub fn subtract_float(self, other: f64) -> Self {
+        pub(crate) fn subtract_float(self, other: f64) -> Self {
             registers!(Self::from_floats(_mm256_sub_pd(self.floats(), _mm256_set1_pd(other))))
         }
 
         #[inline(always)]
-        pub fn multiply_float(self, other: f64) -> Self {
+        pub(crate) fn multiply_float(self, other: f64) -> Self {
             registers!(Self::from_floats(_mm256_mul_pd(self.floats(), _mm256_set1_pd(other))))
         }
 
         /// Computes the fused multiply-add `self * factor + sum` on lanes interpreted as `f64`.
         #[inline(always)]
-        pub fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
+        pub(crate) fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
             registers!(Self::from_floats(_mm256_fmadd_pd(
                 self.floats(),
                 _mm256_set1_pd(factor),
@@ -207,50 +207,55 @@ mod plain {
     use super::SHIFT_ORDER;
 
     #[derive(Clone, Copy)]
-    pub struct Lanes([i64; 4]);
+    pub(crate) struct Lanes([i64; 4]);
 
     impl Lanes {
-        pub fn new(values: [i64; 4]) -> Self {
+        pub(crate) fn new(values: [i64; 4]) -> Self {
             Self(values)
         }
 
-        pub fn all(value: i64) -> Self {
+        pub(crate) fn all(value: i64) -> Self {
             Self([value; 4])
         }
 
-        pub fn write(self, slots: &mut [MaybeUninit<i64>; 4]) {
+        pub(crate) fn write(self, slots: &mut [MaybeUninit<i64>; 4]) {
             *slots = self.0.map(MaybeUninit::new);
         }
 
-        pub fn words(bytes: &[u8], at: [usize; 4]) -> Self {
+        pub(crate) fn words(bytes: &[u8], at: [usize; 4]) -> Self {
             Self(at.map(|at| i64::from_le_bytes(from_fn(|byte| bytes[at + byte]))))
         }
 
-        pub fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
+        pub(crate) fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
             Self::words(bytes, at.map(|at| at * 4))
         }
 
-        pub fn shift_right(self, bits: Self) -> Self {
+        pub(crate) fn shift_right(self, bits: Self) -> Self {
             Self(from_fn(|at| (self.0[at] as u64 >> bits.0[at]) as i64))
         }
 
-        pub fn and(self, other: Self) -> Self {
+        pub(crate) fn and(self, other: Self) -> Self {
             Self(from_fn(|at| self.0[at] & other.0[at]))
         }
 
-        pub fn add(self, other: Self) -> Self {
+        pub(crate) fn add(self, other: Self) -> Self {
             Self(from_fn(|at| self.0[at].wrapping_add(other.0[at])))
         }
 
-        pub fn running_sums(self) -> Self {
+        pub(crate) fn running_sums(self) -> Self {
             Self(from_fn(|at| self.0[..=at].iter().fold(0i64, |sum, value| sum.wrapping_add(*value))))
         }
 
-        pub fn last(self) -> Self {
+        pub(crate) fn last(self) -> Self {
             Self([self.0[3]; 4])
         }
 
-        pub fn with_upper(numbers: [Self; 2], ids: u32, shifts: &[u32; 8], table: &[u32; 8]) -> [Self; 2] {
+        pub(crate) fn with_upper(
+            numbers: [Self; 2],
+            ids: u32,
+            shifts: &[u32; 8],
+            table: &[u32; 8],
+        ) -> [Self; 2] {
             let mut numbers = numbers.map(|lanes| lanes.0);
             for (at, shift) in SHIFT_ORDER.iter().zip(shifts) {
                 numbers[at / 4][at % 4] |= i64::from(table[(ids >> shift) as usize % 8]) << 32;
@@ -258,15 +263,15 @@ mod plain {
             numbers.map(Self)
         }
 
-        pub fn subtract_float(self, other: f64) -> Self {
+        pub(crate) fn subtract_float(self, other: f64) -> Self {
             self.map_floats(|value| value - other)
         }
 
-        pub fn multiply_float(self, other: f64) -> Self {
+        pub(crate) fn multiply_float(self, other: f64) -> Self {
             self.map_floats(|value| value * other)
         }
 
-        pub fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
+        pub(crate) fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
             let float = |lanes: Self, at: usize| f64::from_bits(lanes.0[at] as u64);
             Self(from_fn(|at| float(self, at).mul_add(factor, float(sum, at)).to_bits() as i64))
         }

@@ -15,27 +15,28 @@
 //! Decoders accept untrusted input. They return either an error or exactly the requested number of values,
 //! never panic, and never allocate more than the count or the input size justifies.
 
-pub mod alp;
-pub mod bitpack;
+pub(crate) mod alp;
+pub(crate) mod bitpack;
 pub mod boolean;
-pub mod cold;
+pub(crate) mod cold;
 mod column;
-pub mod delta;
-pub mod dictionary;
+pub(crate) mod delta;
+pub(crate) mod dictionary;
 mod error;
 pub mod float;
 pub mod integer;
-pub mod lanes;
-pub mod patched;
+pub(crate) mod lanes;
+pub(crate) mod patched;
 mod small_buf;
-pub mod string;
+pub(crate) mod string;
 pub mod timestamp;
 mod values;
-pub mod varint;
+pub(crate) mod varint;
 
 use small_buf::SmallBuf;
 
-pub use column::{Temperature, append_column, decode_column, encode_column};
+pub(crate) use column::append_column;
+pub use column::{Temperature, decode_column, encode_column};
 pub use error::DecodeError;
 pub use float::FloatHint;
 pub use values::Values;

@@ -12,11 +12,11 @@ use super::bitpack::{pack, packed_len, unpack, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 
 /// The number of values at each bit width.
-pub type Histogram = [u32; 65];
+pub(crate) type Histogram = [u32; 65];
 
 /// Builds the histogram. Uses four sets of counters, because adjacent values usually have the same width and
 /// increments of one counter would be serialized.
-pub fn histogram(values: &[u64]) -> Histogram {
+pub(crate) fn histogram(values: &[u64]) -> Histogram {
     let mut lanes = [[0u32; 65]; 4];
     let (groups, rest) = values.as_chunks::<4>();
     for group in groups {
@@ -31,7 +31,7 @@ pub fn histogram(values: &[u64]) -> Histogram {
 }
 
 /// Returns the width that minimizes the encoded size, and that size in bytes.
-pub fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
+pub(crate) fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
     let greatest = widths.iter().rposition(|&numbers| numbers > 0).unwrap_or(0) as u32;
     let position_width = width_of(count as u64);
     let (mut best, mut best_len) = (greatest, packed_len(count, greatest) + 3);
@@ -50,7 +50,7 @@ pub fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
 }
 
 /// Appends the encoding of `values`, which are overwritten in the process.
-pub fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
+pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     out.push(width as u8);
     let mut positions = Vec::new();
     let mut highs = Vec::new();
@@ -77,7 +77,7 @@ pub fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
 }
 
 /// Decodes `count` values, appends them to `out` as `i64` bits, and advances `bytes`.
-pub fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+pub(crate) fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     let width = u32::from(take_byte(bytes)?);
     if width > 64 {
         return Err(DecodeError("bit width exceeds 64"));

@@ -20,10 +20,10 @@ const LZ4_BYTES_MIN: usize = 64;
 
 /// Maximum total string bytes in a decoded column. A block normally holds a few hundred KiB of strings, or a
 /// single long string whose size is bounded by the request body limit.
-pub const STRING_BYTES_MAX: usize = 256 << 20;
+pub(crate) const STRING_BYTES_MAX: usize = 256 << 20;
 
 /// Appends the encoded column, or nothing if `values` is empty.
-pub fn encode(values: &StringColumn, out: &mut Vec<u8>) {
+pub(crate) fn encode(values: &StringColumn, out: &mut Vec<u8>) {
     if values.is_empty() {
         return;
     }
@@ -95,7 +95,7 @@ pub(super) fn take_list(
 
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many, or if they
 /// exceed [`STRING_BYTES_MAX`].
-pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<(), DecodeError> {
+pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() {
             Ok(())

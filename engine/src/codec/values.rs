@@ -13,7 +13,7 @@ pub enum Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    pub fn from_column(data: &'a ColumnData) -> Self {
+    pub(crate) fn from_column(data: &'a ColumnData) -> Self {
         match data {
             ColumnData::Float(values) => Self::Float(values),
             ColumnData::Integer(values) => Self::Integer(values),

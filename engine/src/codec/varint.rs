@@ -13,31 +13,31 @@ pub use crate::model::varint::{put_varint, unzigzag, zigzag};
 type Result<T> = std::result::Result<T, DecodeError>;
 
 #[inline]
-pub fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
+pub(crate) fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
     crate::model::varint::take_varint(bytes).ok_or(DecodeError("invalid varint"))
 }
 
 /// Reads a varint count. Fails if it exceeds `max`.
 #[inline]
-pub fn take_count(bytes: &mut &[u8], max: usize) -> Result<usize> {
+pub(crate) fn take_count(bytes: &mut &[u8], max: usize) -> Result<usize> {
     let count = take_varint(bytes)?;
     if count > max as u64 { Err(DecodeError("count exceeds its limit")) } else { Ok(count as usize) }
 }
 
 /// Reads a varint count of items that take at least one byte each. Fails if it exceeds the input length.
 #[inline]
-pub fn take_length(bytes: &mut &[u8]) -> Result<usize> {
+pub(crate) fn take_length(bytes: &mut &[u8]) -> Result<usize> {
     let max = bytes.len();
     take_count(bytes, max)
 }
 
 #[inline]
-pub fn put_zigzag(out: &mut Vec<u8>, value: i64) {
+pub(crate) fn put_zigzag(out: &mut Vec<u8>, value: i64) {
     put_varint(out, zigzag(value));
 }
 
 #[inline]
-pub fn take_zigzag(bytes: &mut &[u8]) -> Result<i64> {
+pub(crate) fn take_zigzag(bytes: &mut &[u8]) -> Result<i64> {
     take_varint(bytes).map(unzigzag)
 }
 
@@ -49,27 +49,27 @@ pub fn take_byte(bytes: &mut &[u8]) -> Result<u8> {
 }
 
 #[inline]
-pub fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8]> {
+pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8]> {
     let (head, rest) = bytes.split_at_checked(length).ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(head)
 }
 
 #[inline]
-pub fn take_u32(bytes: &mut &[u8]) -> Result<u32> {
+pub(crate) fn take_u32(bytes: &mut &[u8]) -> Result<u32> {
     let (head, rest) = bytes.split_first_chunk::<4>().ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(u32::from_le_bytes(*head))
 }
 
 #[inline]
-pub fn take_u64(bytes: &mut &[u8]) -> Result<u64> {
+pub(crate) fn take_u64(bytes: &mut &[u8]) -> Result<u64> {
     let (head, rest) = bytes.split_first_chunk::<8>().ok_or(DecodeError("unexpected end of data"))?;
     *bytes = rest;
     Ok(u64::from_le_bytes(*head))
 }
 
-pub fn put_scaled(out: &mut Vec<u8>, value: u64) {
+pub(crate) fn put_scaled(out: &mut Vec<u8>, value: u64) {
     let mut mantissa = value;
     let mut scale = 0;
     while scale < 3 && mantissa != 0 && mantissa.is_multiple_of(1000) {
@@ -84,7 +84,7 @@ pub fn put_scaled(out: &mut Vec<u8>, value: u64) {
     }
 }
 
-pub fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
+pub(crate) fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
     let head = take_byte(bytes)?;
     let mut mantissa = u64::from(head >> 2 & 0x1f);
     if head & 0x80 != 0 {

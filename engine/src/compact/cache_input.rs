@@ -30,7 +30,7 @@ pub(super) struct CacheInput {
 
 impl CacheInput {
     /// Creates a cursor positioned at the first series.
-    pub async fn open(
+    pub(crate) async fn open(
         index: Rc<RefCell<ActiveIndex>>,
         sealed: Rc<RefCell<Cache>>,
         pace: &YieldBudget,
@@ -43,7 +43,7 @@ impl CacheInput {
     }
 
     /// Advances to the next series that has rows.
-    pub async fn advance(&mut self, pace: &YieldBudget) {
+    pub(crate) async fn advance(&mut self, pace: &YieldBudget) {
         (self.walk, self.is_exhausted) = (None, false);
         while let Some(&position) = self.sorted.get(self.at) {
             prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted[self.at..]);
@@ -72,23 +72,23 @@ impl CacheInput {
     }
 
     /// Returns the key of the current series.
-    pub fn key(&self) -> Option<&Vec<u8>> {
+    pub(crate) fn key(&self) -> Option<&Vec<u8>> {
         self.walk.is_some().then_some(&self.key)
     }
 
     /// Returns all rows of the current series if they fit in a single chunk.
-    pub fn all_rows(&self) -> Option<&Rows> {
+    pub(crate) fn all_rows(&self) -> Option<&Rows> {
         let is_read = self.walk.as_ref().is_some_and(RowCursor::is_at_end);
         (is_read && !self.is_exhausted && !self.rows.has_part()).then_some(&*self.rows)
     }
 
     /// Returns the timestamp of the current series' next row.
-    pub fn next_time(&self) -> Option<i64> {
+    pub(crate) fn next_time(&self) -> Option<i64> {
         self.rows.first_time().filter(|_| self.walk.is_some() && !self.is_exhausted)
     }
 
     /// Returns the next chunk of the current series, sorted by time and deduplicated.
-    pub async fn take_rows(&mut self, pace: &YieldBudget) -> Rows {
+    pub(crate) async fn take_rows(&mut self, pace: &YieldBudget) -> Rows {
         match self.rows.take_part() {
             Some(chunk) => {
                 if !self.rows.has_part() {
@@ -104,17 +104,17 @@ impl CacheInput {
     }
 
     /// Returns the approximate memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.rows.bytes()
     }
 
     /// Returns whether rows may carry versions.
-    pub fn tracks_versions(&self) -> bool {
+    pub(crate) fn tracks_versions(&self) -> bool {
         self.sealed.borrow().tracked_versions().is_some()
     }
 
     /// Returns the minimum and maximum version of the batches in the generation.
-    pub fn versions(&self) -> (Version, Version) {
+    pub(crate) fn versions(&self) -> (Version, Version) {
         self.sealed.borrow().versions()
     }
 }

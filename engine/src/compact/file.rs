@@ -78,11 +78,11 @@ impl<D: Disk> ShardFile<D> {
         TsmReader::open(&lazy_reader.disk, &lazy_reader.path, lazy_reader.cache.clone()).await
     }
 
-    pub fn path(&self) -> &str {
+    pub(crate) fn path(&self) -> &str {
         &self.lazy_reader.path
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.lazy_reader.reader.borrow().is_some()
     }
 

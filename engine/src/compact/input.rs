@@ -46,7 +46,7 @@ pub(super) struct Series {
 }
 
 impl<D: Disk> CompactionInput<D> {
-    pub async fn open(file: &ShardFile<D>) -> Result<Self> {
+    pub(crate) async fn open(file: &ShardFile<D>) -> Result<Self> {
         let reader = file.reader().await?;
         Ok(Self {
             id: file.entry.id,
@@ -63,12 +63,16 @@ impl<D: Disk> CompactionInput<D> {
     }
 
     /// Returns the next series without consuming it.
-    pub fn peek(&self) -> Option<&Series> {
+    pub(crate) fn peek(&self) -> Option<&Series> {
         self.buffered.front()
     }
 
     /// Refills the read-ahead buffer if it is empty. Returns whether a refill was attempted.
-    pub async fn fill(&mut self, read_ahead_bytes: u64, counts: &mut CompactionCounts) -> Result<bool> {
+    pub(crate) async fn fill(
+        &mut self,
+        read_ahead_bytes: u64,
+        counts: &mut CompactionCounts,
+    ) -> Result<bool> {
         if !self.buffered.is_empty() || self.is_at_end {
             return Ok(false);
         }
@@ -126,14 +130,14 @@ impl<D: Disk> CompactionInput<D> {
     }
 
     /// Stores a finished series so that its buffers can be reused.
-    pub fn recycle(&mut self, mut series: Series) {
+    pub(crate) fn recycle(&mut self, mut series: Series) {
         series.blocks.clear();
         self.spare.push(series);
     }
 
     /// Removes the first of `blocks` and returns it with its data. If the data was not read ahead, reads it
     /// together with the blocks that follow.
-    pub async fn take_block(
+    pub(crate) async fn take_block(
         &self,
         blocks: &mut VecDeque<Block>,
         read_ahead_bytes: u64,
@@ -160,14 +164,14 @@ impl<D: Disk> CompactionInput<D> {
     }
 
     /// Returns whether any row of the block has a version.
-    pub fn has_versions(&self, block: &BlockEntry) -> bool {
+    pub(crate) fn has_versions(&self, block: &BlockEntry) -> bool {
         let mut columns = block.shape().groups.iter().flatten();
         self.reader.meta().has_versions
             && columns
                 .any(|column| self.schema.field(column.field).is_some_and(|entry| is_version(&entry.name)))
     }
 
-    pub fn decode(&self, block: &BlockEntry, bytes: &[u8]) -> Result<Rows> {
+    pub(crate) fn decode(&self, block: &BlockEntry, bytes: &[u8]) -> Result<Rows> {
         let decoded = self.reader.decode_block(block, bytes, ColumnSelection::All)?;
         let mut rows = Rows { times: decoded.times, ..Rows::default() };
         for (field, column) in decoded.columns {

@@ -79,11 +79,11 @@ pub struct Manifest {
 
 impl Manifest {
     /// Returns the highest sequence number of the WAL that the files contain, or 0 if none is recorded.
-    pub fn replayed_up_to(&self, wal_id: u64) -> u64 {
+    pub(crate) fn replayed_up_to(&self, wal_id: u64) -> u64 {
         self.replayed.iter().find(|(id, _)| *id == wal_id).map_or(0, |(_, sequence)| *sequence)
     }
 
-    pub fn set_replayed(&mut self, wal_id: u64, sequence: u64) {
+    pub(crate) fn set_replayed(&mut self, wal_id: u64, sequence: u64) {
         match self.replayed.iter_mut().find(|(id, _)| *id == wal_id) {
             Some((_, current)) => *current = (*current).max(sequence),
             None => self.replayed.push((wal_id, sequence)),
@@ -226,7 +226,7 @@ impl Manifest {
     }
 
     /// Atomically replaces the manifest of the shard in `dir`. The change is durable on return.
-    pub async fn commit<D: Disk>(&self, disk: &D, dir: &str) -> Result<()> {
+    pub(crate) async fn commit<D: Disk>(&self, disk: &D, dir: &str) -> Result<()> {
         let mut buffer = AlignedBuffer::new();
         buffer.extend_from_slice(&self.to_bytes());
         buffer.pad();

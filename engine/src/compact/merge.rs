@@ -56,7 +56,7 @@ const BUFFERED_ROWS_MAX: usize = 4 * BLOCK_ROWS_MAX;
 
 /// Progress counters of a compaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CompactionCounts {
+pub(crate) struct CompactionCounts {
     pub bytes_read: u64,
     pub blocks_copied: u64,
     pub blocks_merged: u64,
@@ -64,7 +64,7 @@ pub struct CompactionCounts {
 
 /// Selects the values and versions that a compaction writes to its output.
 #[derive(Debug, Clone)]
-pub enum VersionFilter {
+pub(crate) enum VersionFilter {
     /// Writes all values, but strips the versions that are in this range.
     All(Range<Version>),
     /// Writes only the values whose version is in `span`, each with its version. A value without a version is
@@ -88,7 +88,7 @@ impl VersionFilter {
 }
 
 /// A compaction in progress. `inputs` is ordered oldest first.
-pub struct Merge<D: Disk> {
+pub(crate) struct Merge<D: Disk> {
     inputs: Vec<CompactionInput<D>>,
     /// An optional input that is newer than all files.
     cache: Option<CacheInput>,
@@ -116,7 +116,7 @@ impl<D: Disk> Merge<D> {
     /// Starts merging `files` (oldest first) into a new file at `path`. The output is added to `block_cache`,
     /// and memory is charged to `pool`.
     #[expect(clippy::too_many_arguments, reason = "the arguments all have distinct types")]
-    pub async fn start(
+    pub(crate) async fn start(
         disk: &D,
         pool: &Pool,
         block_cache: &Rc<BlockCache>,
@@ -162,7 +162,7 @@ impl<D: Disk> Merge<D> {
     }
 
     /// Adds a sealed cache generation as the newest input. Must be called before the first step.
-    pub async fn add_cache(
+    pub(crate) async fn add_cache(
         &mut self,
         index: Rc<RefCell<ActiveIndex>>,
         sealed: Rc<RefCell<Cache>>,
@@ -175,7 +175,7 @@ impl<D: Disk> Merge<D> {
 
     /// Merges about `budget_bytes` of input and returns whether more remains. Fails with [`Error::Full`] if
     /// the pool is too small for this many files.
-    pub async fn step(&mut self, budget: u64, pace: &YieldBudget) -> Result<bool> {
+    pub(crate) async fn step(&mut self, budget: u64, pace: &YieldBudget) -> Result<bool> {
         let until = self.counts.bytes_read + budget;
         loop {
             let mut is_filled = false;
@@ -259,7 +259,7 @@ impl<D: Disk> Merge<D> {
 
     /// Completes the output file, syncs it and gives it its final name. The metadata is `None` if no rows
     /// remained.
-    pub async fn finish(self) -> Result<(Option<FileMeta>, CompactionCounts)> {
+    pub(crate) async fn finish(self) -> Result<(Option<FileMeta>, CompactionCounts)> {
         let metas = self.inputs.iter().map(|input| input.reader.meta());
         let cache = self.cache.as_ref().map(CacheInput::versions);
         let versions = || metas.clone().map(|meta| (meta.version_min, meta.version_max)).chain(cache);
@@ -275,7 +275,7 @@ impl<D: Disk> Merge<D> {
     }
 
     /// Cancels the compaction and removes its partial output.
-    pub async fn abandon(self) -> Result<()> {
+    pub(crate) async fn abandon(self) -> Result<()> {
         self.writer.abandon().await
     }
 

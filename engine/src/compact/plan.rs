@@ -11,23 +11,23 @@ use crate::limits::COMPACTION_FILES_MAX;
 
 /// The number of adjacent files of one level that are merged into the next. A larger value means fewer
 /// rewrites but more files per read.
-pub const FAN_IN: usize = 8;
+pub(crate) const FAN_IN: usize = 8;
 /// The level of files written by cache snapshots.
-pub const LEVEL_SNAPSHOT: u8 = 1;
+pub(crate) const LEVEL_SNAPSHOT: u8 = 1;
 /// The highest level that partial compactions produce. Files at this level are merged only by a full
 /// compaction.
-pub const LEVEL_MAX: u8 = 4;
+pub(crate) const LEVEL_MAX: u8 = 4;
 /// The level of a fully compacted file.
-pub const LEVEL_FULL: u8 = 5;
+pub(crate) const LEVEL_FULL: u8 = 5;
 /// A cold shard gets a full compaction when more than 1/N of its bytes are below [`LEVEL_FULL`].
-pub const FULL_COMPACTION_DIVISOR: u64 = 8;
+pub(crate) const FULL_COMPACTION_DIVISOR: u64 = 8;
 /// A file with more tombstones than this is rewritten even in a hot shard, because each tombstone costs every
 /// scan one comparison per series.
-pub const TOMBSTONES_MAX: usize = 64;
+pub(crate) const TOMBSTONES_MAX: usize = 64;
 
 /// The planner's input for one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileSummary {
+pub(crate) struct FileSummary {
     pub level: u8,
     pub bytes: u64,
     /// The number of tombstones that mask the file, plus one if its versions are obsolete.
@@ -36,11 +36,11 @@ pub struct FileSummary {
 
 /// A compaction may always use this many files, regardless of memory. With fewer, a plan might not reduce
 /// [`remaining_work`].
-pub const FILES_MIN: usize = 3;
+pub(crate) const FILES_MIN: usize = 3;
 
 /// The planner's input for the shard as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardSummary {
+pub(crate) struct ShardSummary {
     /// True if the shard has been idle long enough to be considered for a full compaction.
     pub is_cold: bool,
     /// True if the shard has been cold for so long that it is fully compacted regardless of cost.
@@ -51,14 +51,14 @@ pub struct ShardSummary {
 
 /// A decision to merge `count` files, starting at index `start`, into one file at `level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub start: usize,
     pub count: usize,
     pub level: u8,
 }
 
 /// Returns the next compaction to run, or `None` if none is needed.
-pub fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
+pub(crate) fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
     let files_max = shard.files_max.clamp(FILES_MIN, COMPACTION_FILES_MAX);
     if shard.is_cold
         && let Some(plan) = plan_full(files, shard.is_overdue, files_max)
@@ -70,7 +70,7 @@ pub fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
 
 /// Returns the quantity that every plan reduces: the number of files, plus the number of files below
 /// [`LEVEL_FULL`], plus the tombstones of each file.
-pub fn remaining_work(files: &[FileSummary]) -> usize {
+pub(crate) fn remaining_work(files: &[FileSummary]) -> usize {
     let uncompacted = files.iter().filter(|file| file.level < LEVEL_FULL).count();
     files.len() + uncompacted + files.iter().map(|file| file.tombstones).sum::<usize>()
 }

@@ -22,7 +22,7 @@ impl SmallRows {
     /// Concatenates the current series of each of `inputs` (oldest first), followed by the `cached` rows.
     /// Returns false if the series does not qualify for the fast path. The caller must already have started
     /// the series in `writer`.
-    pub fn gather<D: Disk>(
+    pub(crate) fn gather<D: Disk>(
         &mut self,
         inputs: &[&CompactionInput<D>],
         cached: Option<&Rows>,
@@ -97,12 +97,12 @@ impl SmallRows {
         true
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.times.len()
     }
 
     /// Writes the buffered rows to the writer's current series.
-    pub async fn write<D: Disk>(&self, writer: &mut TsmWriter<D>) -> Result<()> {
+    pub(crate) async fn write<D: Disk>(&self, writer: &mut TsmWriter<D>) -> Result<()> {
         let columns: SmallVec<[_; 16]> =
             self.columns.iter().map(|(field, column)| (*field, column)).collect();
         writer.write_rows(&self.times, &columns).await

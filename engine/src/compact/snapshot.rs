@@ -24,7 +24,7 @@ const CHARGE_INTERVAL_SERIES: usize = 1024;
 ///
 /// Versions in `obsolete_versions` are stripped. Memory is charged to `pool` but may exceed its limit,
 /// because only a snapshot can free cache memory.
-pub async fn write_snapshot<D: Disk>(
+pub(crate) async fn write_snapshot<D: Disk>(
     disk: &D,
     path: &str,
     index: &RefCell<ActiveIndex>,

@@ -48,7 +48,7 @@ impl From<TimeRange> for Mask {
 impl Mask {
     /// Specializes the mask for a file. Drops the version condition in the common case that the file has no
     /// rows newer than the delete.
-    pub fn for_file(self, meta: &FileMeta) -> Self {
+    pub(crate) fn for_file(self, meta: &FileMeta) -> Self {
         let is_newer = |before: &Version| meta.has_versions && meta.version_max >= *before;
         Self { before: self.before.filter(is_newer), ..self }
     }
@@ -132,7 +132,7 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 impl Tombstone {
     /// Compiles a predicate. Fails with `Error::Invalid` if its tag filter is invalid.
-    pub fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
+    pub(crate) fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
         let matcher = TagMatcher::optional(predicate.series.as_ref())?;
         let escaped = predicate.measurement.as_ref().map(|name| {
             let mut escaped = Vec::new();
@@ -143,7 +143,7 @@ impl Tombstone {
     }
 
     /// Returns a copy that no longer masks the `removed` files, or `None` if no files would remain.
-    pub fn without_files(&self, removed: &[u64]) -> Result<Option<Self>> {
+    pub(crate) fn without_files(&self, removed: &[u64]) -> Result<Option<Self>> {
         let files: Vec<u64> = self.files.iter().copied().filter(|file| !removed.contains(file)).collect();
         if files.is_empty() {
             return Ok(None);
@@ -151,12 +151,12 @@ impl Tombstone {
         Self::new(self.predicate.clone(), files).map(Some)
     }
 
-    pub fn masks_file(&self, file: u64) -> bool {
+    pub(crate) fn masks_file(&self, file: u64) -> bool {
         self.files.binary_search(&file).is_ok()
     }
 
     /// Returns whether the predicate matches the series with this canonical key. Ignores the time range.
-    pub fn masks_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn masks_key(&self, key: &[u8]) -> bool {
         self.escaped.as_ref().is_none_or(|name| series_key::measurement_escaped(key) == name.as_slice())
             && self.matcher.matches_key(key)
     }
@@ -175,7 +175,7 @@ pub fn masks<'a>(
 }
 
 /// Decodes the predicate in a WAL entry's body. The error has no location, because only the WAL knows it.
-pub fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
+pub(crate) fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
     let predicate = Predicate::take(&mut bytes).filter(|_| bytes.is_empty());
     predicate.ok_or_else(|| Error::Invalid("malformed delete predicate".to_owned()))
 }

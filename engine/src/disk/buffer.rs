@@ -16,12 +16,12 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Creates an empty buffer that can hold `bytes` without reallocating.
-    pub fn with_capacity(bytes: usize) -> Self {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
         let mut buffer = Self::new();
         buffer.grow_to(bytes);
         buffer
@@ -31,7 +31,7 @@ impl AlignedBuffer {
         self.len
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
@@ -39,7 +39,7 @@ impl AlignedBuffer {
         self.memory.as_ref().map_or(0, DmaBuffer::len)
     }
 
-    pub fn extend_from_slice(&mut self, bytes: &[u8]) {
+    pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
@@ -51,7 +51,7 @@ impl AlignedBuffer {
     }
 
     /// Extends the buffer with zeros, or truncates it.
-    pub fn resize(&mut self, len: usize) {
+    pub(crate) fn resize(&mut self, len: usize) {
         if len > self.len {
             self.grow_to(len);
             let memory = self.memory.as_mut().expect("BUG: buffer has no memory after grow_to");
@@ -62,11 +62,11 @@ impl AlignedBuffer {
     }
 
     /// Fills with zeros up to the next multiple of [`BLOCK_BYTES`].
-    pub fn pad(&mut self) {
+    pub(crate) fn pad(&mut self) {
         self.resize(self.len.next_multiple_of(BLOCK_BYTES));
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
 
@@ -78,7 +78,7 @@ impl AlignedBuffer {
         }
     }
 
-    pub fn as_mut_slice(&mut self) -> &mut [u8] {
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
         match &mut self.memory {
             // SAFETY: the first `len` bytes are initialized, and `self` is borrowed mutably.
             Some(memory) => unsafe { std::slice::from_raw_parts_mut(memory.as_mut_ptr(), self.len) },

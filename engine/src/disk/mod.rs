@@ -19,7 +19,8 @@ pub mod uring;
 use crate::error::Result;
 
 pub use buffer::AlignedBuffer;
-pub use removal::{RemovalOutcome, ignore_failed_removal, remove_own_files};
+pub(crate) use removal::ignore_failed_removal;
+pub use removal::{RemovalOutcome, remove_own_files};
 
 /// Alignment of buffers, offsets and lengths of writes.
 pub const BLOCK_BYTES: usize = 4096;

@@ -19,17 +19,17 @@ pub(super) struct OverlayDisk {
 }
 
 impl OverlayDisk {
-    pub fn new(root: &Path, changes: PathBuf) -> Self {
+    pub(crate) fn new(root: &Path, changes: PathBuf) -> Self {
         Self { root: root.to_owned(), changes, hidden: RefCell::default() }
     }
 
     /// Returns the directory that holds the changes.
-    pub fn changes_dir(&self) -> &Path {
+    pub(crate) fn changes_dir(&self) -> &Path {
         &self.changes
     }
 
     /// Returns the real location of `path`.
-    pub fn resolve(&self, path: &Path) -> PathBuf {
+    pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
         let changed = self.changes.join(path);
         if self.is_hidden(path) || changed.exists() { changed } else { self.root.join(path) }
     }
@@ -40,7 +40,7 @@ impl OverlayDisk {
     }
 
     /// Copies the file into the overlay if necessary, and returns its writable location.
-    pub fn copy_up(&self, path: &Path) -> io::Result<PathBuf> {
+    pub(crate) fn copy_up(&self, path: &Path) -> io::Result<PathBuf> {
         let (from, to) = (self.resolve(path), self.changes.join(path));
         if let Some(dir) = to.parent() {
             fs::create_dir_all(dir)?;
@@ -51,7 +51,7 @@ impl OverlayDisk {
         Ok(to)
     }
 
-    pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let copied = self.copy_up(from)?;
         let to = self.changes.join(to);
         if let Some(dir) = to.parent() {
@@ -62,7 +62,7 @@ impl OverlayDisk {
         Ok(())
     }
 
-    pub fn remove(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
         let changed = self.changes.join(path);
         ignore_not_found(if changed.is_dir() {
             fs::remove_dir_all(changed)
@@ -73,11 +73,11 @@ impl OverlayDisk {
         Ok(())
     }
 
-    pub fn create_dir(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn create_dir(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(self.changes.join(path))
     }
 
-    pub fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+    pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         let mut entries = list_dir(&self.changes.join(path))?;
         let changed: HashSet<String> = entries.iter().map(|entry| entry.name.clone()).collect();
         let base_entries = list_dir(&self.root.join(path))?.into_iter();

@@ -46,6 +46,6 @@ fn is_removed_but_open(name: &str) -> bool {
 }
 
 /// Turns a failed removal into success, for callers that leave the file to a retry or to the next startup.
-pub fn ignore_failed_removal(result: Result<()>) -> Result<()> {
+pub(crate) fn ignore_failed_removal(result: Result<()>) -> Result<()> {
     result.or_else(|error| if error.is_failed_removal() { Ok(()) } else { Err(error) })
 }

@@ -21,10 +21,10 @@ use crate::task::YieldBudget;
 /// Identifies a series within one [`ActiveIndex`].
 pub type SeriesPosition = u32;
 /// Identifies a shape within one [`ActiveIndex`].
-pub type ShapePosition = u32;
+pub(crate) type ShapePosition = u32;
 
 /// A sentinel that is never assigned to a series.
-pub const NO_POSITION: SeriesPosition = u32::MAX;
+pub(crate) const NO_POSITION: SeriesPosition = u32::MAX;
 /// Number of lookups that are prefetched together. Slightly more than the number of cache misses that a CPU
 /// core can have outstanding.
 const LOOKUP_GROUP_SIZE: usize = 24;
@@ -43,7 +43,7 @@ const KEY_PAGE_BYTES: usize = 32 << 10;
 
 /// A measurement and the fields of a row, in the order in which the row stores their values.
 #[derive(Debug)]
-pub struct Shape {
+pub(crate) struct Shape {
     pub measurement: Vec<u8>,
     pub fields: Vec<Field>,
 }
@@ -121,13 +121,13 @@ impl ActiveIndex {
     }
 
     /// Creates an empty index that is expected to grow to `series` series.
-    pub fn with_expected_len(series: usize) -> Self {
+    pub(crate) fn with_expected_len(series: usize) -> Self {
         Self { slots: Slots::with_expected_len(series), ..Self::default() }
     }
 
     /// Creates an index with no series that preserves the shapes and their positions. Used when most of a
     /// shard's series have become idle.
-    pub fn successor(&self) -> Self {
+    pub(crate) fn successor(&self) -> Self {
         Self {
             shapes: self.shapes.clone(),
             shape_positions: self.shape_positions.clone(),
@@ -142,12 +142,12 @@ impl ActiveIndex {
         self.entries.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns the memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
             + self.slots.bytes()
             + self.key_bytes
@@ -156,7 +156,7 @@ impl ActiveIndex {
     }
 
     #[inline]
-    pub fn key(&self, position: SeriesPosition) -> &[u8] {
+    pub(crate) fn key(&self, position: SeriesPosition) -> &[u8] {
         let entry = self.entries[position as usize];
         let start = (entry.location >> LENGTH_BITS) as usize;
         let length = (entry.location & KEY_BYTES_MAX as u32) as usize;
@@ -165,13 +165,13 @@ impl ActiveIndex {
 
     /// Prefetches the entry that [`key`](Self::key) reads first.
     #[inline]
-    pub fn prefetch_entry(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_entry(&self, position: SeriesPosition) {
         prefetch(&self.entries, position as usize);
     }
 
     /// Prefetches the bytes of a key. Call [`prefetch_entry`](Self::prefetch_entry) first.
     #[inline]
-    pub fn prefetch_key(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_key(&self, position: SeriesPosition) {
         if let Some(entry) = self.entries.get(position as usize) {
             self.prefetch_entry_key(entry);
         }
@@ -185,12 +185,12 @@ impl ActiveIndex {
     }
 
     #[inline]
-    pub fn hash(&self, position: SeriesPosition) -> u64 {
+    pub(crate) fn hash(&self, position: SeriesPosition) -> u64 {
         self.entries[position as usize].hash
     }
 
     #[inline]
-    pub fn find(&self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
         self.slots.find(hash, |at| self.entry_matches(at, hash, key))
     }
 
@@ -205,7 +205,7 @@ impl ActiveIndex {
     /// Clients tend to send series in the same order every time, so the fast path compares each key with the
     /// one at the next position, without a hash lookup. Other series are looked up in groups, so that their
     /// cache misses overlap.
-    pub fn positions_of(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
+    pub(crate) fn positions_of(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
         let mut found = Vec::with_capacity(batch.series_count());
         let mut table = batch.series();
         // Holds the previous key, followed by the keys of the current group.
@@ -329,31 +329,31 @@ impl ActiveIndex {
     }
 
     /// Records that a series has rows. Returns true if it may have had none before.
-    pub fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
+    pub(crate) fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
         set_bit(&mut self.series_seen, position)
     }
 
     /// Records that a shape has rows. Returns true if it may have had none before.
-    pub fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
+    pub(crate) fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
         set_bit(&mut self.shapes_seen, position)
     }
 
     /// Clears all marks, because a delete may have left any series or shape without rows.
-    pub fn clear_seen(&mut self) {
+    pub(crate) fn clear_seen(&mut self) {
         self.series_seen.fill(0);
         self.shapes_seen.fill(0);
     }
 
-    pub fn shape(&self, position: ShapePosition) -> &Rc<Shape> {
+    pub(crate) fn shape(&self, position: ShapePosition) -> &Rc<Shape> {
         &self.shapes[position as usize]
     }
 
-    pub fn shapes(&self) -> &[Rc<Shape>] {
+    pub(crate) fn shapes(&self) -> &[Rc<Shape>] {
         &self.shapes
     }
 
     /// Returns the position of a shape, inserting the shape if it is new.
-    pub fn shape_position(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
+    pub(crate) fn shape_position(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
         let key = shape_key(shape);
         if let Some(&position) = self.shape_positions.get(&key) {
             return position;
@@ -373,7 +373,7 @@ impl ActiveIndex {
     }
 
     /// Returns the sorted, distinct field names and types of the measurement's shapes that `include` accepts.
-    pub fn fields_of(
+    pub(crate) fn fields_of(
         &self,
         measurement: &[u8],
         include: impl Fn(ShapePosition) -> bool,

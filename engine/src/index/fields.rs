@@ -65,7 +65,7 @@ pub struct FieldTypeConflict {
 }
 
 /// Maps the field names of a measurement to their types.
-pub type MeasurementFields = HashMap<Vec<u8>, FieldType>;
+pub(crate) type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 
 /// A core's cache of field types for the shard groups that it has seen.
 #[derive(Debug, Default)]
@@ -89,16 +89,16 @@ pub struct TypeCheck {
 }
 
 impl FieldTypes {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Returns the approximate memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub fn contains_group(&self, group: ShardGroupId) -> bool {
+    pub(crate) fn contains_group(&self, group: ShardGroupId) -> bool {
         self.groups.contains_key(&group)
     }
 
@@ -107,7 +107,7 @@ impl FieldTypes {
     }
 
     /// Returns the fields of a measurement and their types, unsorted.
-    pub fn fields(&self, group: ShardGroupId, measurement: &[u8]) -> Option<&MeasurementFields> {
+    pub(crate) fn fields(&self, group: ShardGroupId, measurement: &[u8]) -> Option<&MeasurementFields> {
         self.groups.get(&group)?.get(measurement)
     }
 
@@ -183,7 +183,7 @@ impl FieldTypes {
 
     /// Finds the rows of a batch that have a type conflict, and describes the first conflict. Rejects nothing
     /// if the batch is already marked as checked.
-    pub fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
+    pub(crate) fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
         let mut check = TypeCheck::default();
         if batch.is_checked() {
             return check;
@@ -235,14 +235,14 @@ impl FieldTypes {
         check
     }
 
-    pub fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
+    pub(crate) fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
         self.removal_count += 1;
         if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {
             self.bytes -= measurement_bytes(measurement, &fields).min(self.bytes);
         }
     }
 
-    pub fn remove_group(&mut self, group: ShardGroupId) {
+    pub(crate) fn remove_group(&mut self, group: ShardGroupId) {
         for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
             self.bytes -= measurement_bytes(&measurement, &fields).min(self.bytes);
         }

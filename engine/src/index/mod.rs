@@ -10,6 +10,6 @@
 pub mod active;
 pub mod fields;
 mod slots;
-pub mod tag_filter;
+pub(crate) mod tag_filter;
 mod tag_filter_binary;
-pub mod type_authority;
+pub(crate) mod type_authority;

@@ -27,7 +27,7 @@ fn fingerprint(hash: u64) -> u32 {
 
 /// Maps hashes to positions. The caller must compare keys, because two series can have the same hash.
 #[derive(Debug, Default)]
-pub struct Slots {
+pub(crate) struct Slots {
     /// Each slot is [`FREE`], or holds a [`fingerprint`] in its low half and a position in its high half. The
     /// length is a power of two.
     slots: Vec<u64>,
@@ -37,18 +37,18 @@ pub struct Slots {
 
 impl Slots {
     /// Creates an empty table that is expected to grow to `expected` entries.
-    pub fn with_expected_len(expected: usize) -> Self {
+    pub(crate) fn with_expected_len(expected: usize) -> Self {
         Self { expected, ..Self::default() }
     }
 
     /// Returns the memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         (self.slots.capacity() * size_of::<u64>()) as u64
     }
 
     /// Returns how many more entries are expected, or 0 until enough have arrived to make the estimate
     /// credible.
-    pub fn expected_remaining(&self) -> usize {
+    pub(crate) fn expected_remaining(&self) -> usize {
         if self.used < self.expected / EXPECTED_DIVISOR { 0 } else { self.expected.saturating_sub(self.used) }
     }
 
@@ -59,13 +59,13 @@ impl Slots {
     }
 
     #[inline]
-    pub fn prefetch(&self, hash: u64) {
+    pub(crate) fn prefetch(&self, hash: u64) {
         prefetch(&self.slots, self.start(fingerprint(hash)));
     }
 
     /// Returns the first position with this hash's fingerprint that `is_match` accepts.
     #[inline]
-    pub fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
+    pub(crate) fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         if self.slots.is_empty() {
             return None;
         }
@@ -87,7 +87,7 @@ impl Slots {
     }
 
     /// Inserts a position, which must be less than `u32::MAX` and not already in the table.
-    pub fn insert(&mut self, hash: u64, position: u32) {
+    pub(crate) fn insert(&mut self, hash: u64, position: u32) {
         if !has_capacity(self.slots.len(), self.used + 1) {
             let mut count = (2 * self.slots.len()).max(SLOTS_MIN);
             while !has_capacity(count, self.used + self.expected_remaining()) {

@@ -15,11 +15,11 @@ use crate::task::YieldBudget;
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
 /// The pseudo-tag that holds the measurement name.
-pub const MEASUREMENT: &[u8] = b"_name";
+pub(crate) const MEASUREMENT: &[u8] = b"_name";
 
 /// Evaluates a comparison on `_name`, which matches either all series of the measurement or none. Returns
 /// `None` for any other filter.
-pub fn match_measurement_name(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
+pub(crate) fn match_measurement_name(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
     let (TagFilter::Equal { name, .. }
     | TagFilter::NotEqual { name, .. }
     | TagFilter::Matches { name, .. }
@@ -35,7 +35,7 @@ pub fn match_measurement_name(filter: &TagFilter, measurement: &[u8]) -> Result<
 
 /// A compiled [`TagFilter`], for matching many keys.
 #[derive(Debug, Clone)]
-pub enum TagMatcher {
+pub(crate) enum TagMatcher {
     Constant(bool),
     Equal {
         name: Vec<u8>,
@@ -59,7 +59,7 @@ pub enum TagMatcher {
 
 /// The estimated CPU cost of matching one key or value.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct MatchCost {
+pub(crate) struct MatchCost {
     ns: u64,
     /// True if a regular expression is involved, which can take milliseconds on some values.
     is_lower_bound: bool,
@@ -68,7 +68,7 @@ pub struct MatchCost {
 impl MatchCost {
     /// Charges one match, plus `ns` for other work, to the yield budget.
     #[inline]
-    pub async fn charge(self, pace: &YieldBudget, ns: u64) {
+    pub(crate) async fn charge(self, pace: &YieldBudget, ns: u64) {
         match self.is_lower_bound {
             true => pace.consume_at_least(self.ns + ns).await,
             false => pace.consume(self.ns + ns).await,
@@ -78,7 +78,7 @@ impl MatchCost {
 
 impl TagMatcher {
     /// Compiles a filter. Returns `Error::Invalid` if a pattern does not compile.
-    pub fn new(filter: &TagFilter) -> Result<Self> {
+    pub(crate) fn new(filter: &TagFilter) -> Result<Self> {
         Ok(match filter {
             TagFilter::Constant(value) => Self::Constant(*value),
             TagFilter::Equal { name, value } => {
@@ -95,7 +95,7 @@ impl TagMatcher {
     }
 
     /// Compiles an optional filter. `None` matches all series.
-    pub fn optional(filter: Option<&TagFilter>) -> Result<Self> {
+    pub(crate) fn optional(filter: Option<&TagFilter>) -> Result<Self> {
         filter.map_or(Ok(Self::Constant(true)), Self::new)
     }
 
@@ -118,7 +118,7 @@ impl TagMatcher {
     }
 
     /// Estimates the cost of matching one key.
-    pub fn cost(&self) -> MatchCost {
+    pub(crate) fn cost(&self) -> MatchCost {
         match self {
             Self::Constant(_) => MatchCost { ns: 1, is_lower_bound: false },
             Self::Equal { .. } | Self::OneOf { .. } => MatchCost { ns: 50, is_lower_bound: false },
@@ -141,7 +141,7 @@ impl TagMatcher {
     }
 
     /// Returns whether the series with this canonical key matches.
-    pub fn matches_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches_key(&self, key: &[u8]) -> bool {
         self.matches(&|name| match name {
             MEASUREMENT => Some(series_key::measurement(key)),
             name => series_key::tag_value(key, name),
@@ -149,7 +149,7 @@ impl TagMatcher {
     }
 
     /// Returns whether a series matches. `tag` returns the unescaped value of one of its tags.
-    pub fn matches<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> bool {
+    pub(crate) fn matches<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> bool {
         match self {
             Self::Constant(holds) => *holds,
             Self::Equal { name, value, negated } => {
@@ -167,7 +167,7 @@ impl TagMatcher {
     }
 
     /// Returns whether a value of the tag `name` matches, or `None` if the condition involves other tags.
-    pub fn matches_value(&self, name: &[u8], value: &[u8]) -> Option<bool> {
+    pub(crate) fn matches_value(&self, name: &[u8], value: &[u8]) -> Option<bool> {
         if !self.depends_only_on(name) {
             return None;
         }
@@ -188,7 +188,7 @@ const FILTER_DEPTH_MAX: usize = 256;
 
 /// Encodes a filter as a u8 kind followed by a varint-length-prefixed name and value. `And` and `Or` store
 /// the number of operands and then the operands.
-pub fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
+pub(crate) fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
     let put_pair = |out: &mut Vec<u8>, kind: u8, name: &[u8], value: &[u8]| {
         out.push(kind);
         for bytes in [name, value] {
@@ -213,7 +213,7 @@ pub fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
 }
 
 /// Decodes a filter from the front of `bytes`. Returns `None` if the bytes are malformed.
-pub fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
+pub(crate) fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
     take_filter_with_depth(bytes, FILTER_DEPTH_MAX)
 }
 

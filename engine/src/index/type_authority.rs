@@ -25,7 +25,7 @@ use crate::task::LocalMutex;
 const JOURNALS_OPEN_MAX: usize = 32;
 
 /// Assigns field types for the shard groups that this core is responsible for. One per core.
-pub struct FieldTypeAuthority<D: Disk> {
+pub(crate) struct FieldTypeAuthority<D: Disk> {
     disk: D,
     types: Rc<RefCell<FieldTypes>>,
     corruptions: CorruptionLog,
@@ -37,7 +37,7 @@ pub struct FieldTypeAuthority<D: Disk> {
 }
 
 /// Corruption found in field type journals.
-pub type CorruptionLog = Rc<RefCell<Vec<Corruption>>>;
+pub(crate) type CorruptionLog = Rc<RefCell<Vec<Corruption>>>;
 
 /// Maximum number of corruptions retained for reporting.
 const CORRUPTIONS_MAX: usize = 1024;
@@ -49,7 +49,7 @@ fn journal_dir(group: ShardGroupId) -> String {
 impl<D: Disk> FieldTypeAuthority<D> {
     /// Creates an authority that keeps at most `files_open_max` files open. Assigned types are added to
     /// `types`, the core's cache. Corruption found in the journals is added to `corruptions`.
-    pub fn new(
+    pub(crate) fn new(
         disk: D,
         types: Rc<RefCell<FieldTypes>>,
         corruptions: CorruptionLog,
@@ -68,7 +68,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
 
     /// Assigns types to new fields and returns the effective definitions in request order. New definitions
     /// are durable when this returns.
-    pub async fn register(
+    pub(crate) async fn register(
         &self,
         group: ShardGroupId,
         requested: &[FieldDefinition],
@@ -84,7 +84,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
     }
 
     /// Returns the requested fields that already have a type, with that type.
-    pub async fn existing_types(
+    pub(crate) async fn existing_types(
         &self,
         group: ShardGroupId,
         mut requested: Vec<FieldDefinition>,
@@ -104,7 +104,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
     }
 
     /// Durably removes a measurement's types.
-    pub async fn remove_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+    pub(crate) async fn remove_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let _guard = self.lock.lock().await;
         let journal = self.journal(group).await?;
         if self.types.borrow().fields(group, measurement).is_none() {
@@ -145,7 +145,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
     }
 
     /// Closes all journals.
-    pub async fn close(&self) -> Result<()> {
+    pub(crate) async fn close(&self) -> Result<()> {
         let _guard = self.lock.lock().await;
         for journal in self.journals.take().into_values() {
             journal.close().await?;
@@ -156,7 +156,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
 
 /// Loads a group's types into a core's cache without assigning any. WAL replay needs them before it applies
 /// its first entry.
-pub async fn read_types<D: Disk>(
+pub(crate) async fn read_types<D: Disk>(
     disk: &D,
     types: &RefCell<FieldTypes>,
     corruptions: &CorruptionLog,

@@ -22,17 +22,17 @@ mod segment;
 mod tests;
 mod writer;
 
-pub use record::{RECORD_BYTES_MAX, RECORD_HEADER_BYTES, Record};
+pub use record::Record;
 pub use replay::{Corruption, Progress, Replay, ReplayReport, ReplayedRecord};
 pub use segment::{SegmentId, remove_journal};
 pub use writer::{Journal, RecordLocation};
 
 /// Sequence of the first record of a new journal.
-pub const FIRST_SEQUENCE: u64 = 1;
+pub(crate) const FIRST_SEQUENCE: u64 = 1;
 
 /// The maximum number of corrupt segments retained for inspection. Beyond this, the oldest is deleted; the
 /// server log still has the details of its corruption.
-pub const QUARANTINED_SEGMENTS_MAX: usize = 16;
+pub(crate) const QUARANTINED_SEGMENTS_MAX: usize = 16;
 
 /// The subdirectory to which corrupt segments are moved when they are released.
 pub(crate) const QUARANTINE: &str = "quarantine";

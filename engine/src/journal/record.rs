@@ -20,10 +20,10 @@ use crate::checksum;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use crate::error::{Error, Result};
 
-pub const RECORD_HEADER_BYTES: usize = 48;
+pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 
 /// The largest body, which replay must be able to hold in memory. Far above the largest accepted request.
-pub const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub(crate) const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Below this compression ratio, the CPU cost outweighs the saved disk bandwidth.
 pub(super) const RATIO_MIN: f64 = 1.3;
@@ -55,7 +55,7 @@ impl Record {
     }
 
     /// Creates an empty record that can hold `body_bytes` without reallocating.
-    pub fn with_capacity(body_bytes: usize) -> Self {
+    pub(crate) fn with_capacity(body_bytes: usize) -> Self {
         let mut buffer = AlignedBuffer::with_capacity(RECORD_HEADER_BYTES + body_bytes);
         buffer.resize(RECORD_HEADER_BYTES);
         Self { buffer }
@@ -69,7 +69,7 @@ impl Record {
         self.buffer.len() - RECORD_HEADER_BYTES
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.body_len() == 0
     }
 

@@ -209,7 +209,7 @@ impl<D: Disk> Replay<D> {
     }
 
     /// Sets the options for the journal that [`Replay::finish`] returns.
-    pub fn with_options(mut self, options: JournalOptions) -> Self {
+    pub(crate) fn with_options(mut self, options: JournalOptions) -> Self {
         self.options = options;
         if !options.is_preallocated {
             for segment in &mut self.segments {
@@ -279,7 +279,7 @@ impl<D: Disk> Replay<D> {
         .await;
     }
 
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         Progress {
             bytes_read: self.bytes_read,
             bytes_total: self.segments.iter().map(|segment| segment.file_bytes).sum(),

@@ -219,7 +219,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Returns whether the journal's files are all empty.
-    pub fn uses_no_space(&self) -> bool {
+    pub(crate) fn uses_no_space(&self) -> bool {
         let state = self.state.borrow();
         let is_empty = |segment: &Segment| segment.file_bytes == 0;
         state.spares.is_empty()
@@ -238,12 +238,12 @@ impl<D: Disk> Journal<D> {
 
     /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets
     /// segments grow, which makes appends slower but writes each block only once.
-    pub fn set_preallocating(&self, is_wanted: bool) {
+    pub(crate) fn set_preallocating(&self, is_wanted: bool) {
         self.state.borrow_mut().is_preallocating = is_wanted && self.options.is_preallocated;
     }
 
     /// Returns whether a spare should be created now, before the active segment fills up.
-    pub fn needs_spare(&self) -> bool {
+    pub(crate) fn needs_spare(&self) -> bool {
         let state = self.state.borrow();
         let is_half_full =
             state.active.as_ref().is_some_and(|active| active.offset * 2 > self.options.segment_bytes);
@@ -252,7 +252,7 @@ impl<D: Disk> Journal<D> {
 
     /// Zeroes a spare segment if one is needed. This takes about 10 ms of disk time and does not block the
     /// core.
-    pub async fn make_spare(&self) -> Result<()> {
+    pub(crate) async fn make_spare(&self) -> Result<()> {
         let _guard = self.maintenance_lock.lock().await;
         if !self.needs_spare() {
             return Ok(());
@@ -271,7 +271,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Removes the spare segments. Called when the core is idle.
-    pub async fn drop_spares(&self) -> Result<()> {
+    pub(crate) async fn drop_spares(&self) -> Result<()> {
         let _guard = self.maintenance_lock.lock().await;
         let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
         if spares.is_empty() {
@@ -320,7 +320,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns [`Error::DiskFull`] if free space is below the minimum, or would be after allocating a segment
     /// that the next append needs.
-    pub async fn check_space_for_append(&self) -> Result<()> {
+    pub(crate) async fn check_space_for_append(&self) -> Result<()> {
         let needs_segment = self.options.is_preallocated
             && !self.fits_in_active_segment(BLOCK_BYTES as u64)
             && self.state.borrow().spares.is_empty();
@@ -337,12 +337,12 @@ impl<D: Disk> Journal<D> {
         self.state.borrow().live_bytes
     }
 
-    pub fn segments(&self) -> usize {
+    pub(crate) fn segments(&self) -> usize {
         let state = self.state.borrow();
         state.sealed.len() + usize::from(state.active.is_some())
     }
 
-    pub fn spares(&self) -> usize {
+    pub(crate) fn spares(&self) -> usize {
         self.state.borrow().spares.len()
     }
 

@@ -54,7 +54,7 @@ impl Bitmap {
     }
 
     /// Returns a copy of bits `start..end`.
-    pub fn slice(&self, start: usize, end: usize) -> Self {
+    pub(crate) fn slice(&self, start: usize, end: usize) -> Self {
         let (first, shift, len) = (start / 64, start % 64, end - start);
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
         let mut words: Vec<u64> = (first..first + len.div_ceil(64))
@@ -98,11 +98,11 @@ impl StringColumn {
         &self.bytes[start..self.ends[at] as usize]
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 }
@@ -138,7 +138,7 @@ impl ColumnData {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
@@ -156,7 +156,7 @@ impl Column {
     }
 
     /// Creates a column that contains a single value.
-    pub fn from_value(value: &Value) -> Self {
+    pub(crate) fn from_value(value: &Value) -> Self {
         let mut column = Self::empty(value.field_type());
         column.push(Some(value));
         column
@@ -182,12 +182,12 @@ impl Column {
         self.data.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the size of the values and bitmap in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let data = match &self.data {
             ColumnData::Float(_) | ColumnData::Integer(_) | ColumnData::Unsigned(_) => 8 * self.len(),
             ColumnData::Boolean(_) => self.len(),
@@ -202,12 +202,12 @@ impl Column {
     }
 
     /// Returns whether any row has a value.
-    pub fn has_values(&self) -> bool {
+    pub(crate) fn has_values(&self) -> bool {
         !self.is_empty() && self.present.as_ref().is_none_or(|bits| bits.words.iter().any(|word| *word != 0))
     }
 
     /// Removes all rows but keeps the capacity.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         match &mut self.data {
             ColumnData::Float(values) => values.clear(),
             ColumnData::Integer(values) => values.clear(),

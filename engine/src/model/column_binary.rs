@@ -15,7 +15,7 @@ use super::binary::{BinaryCodec, Malformed, take_byte};
 use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
 /// A number with a fixed-width encoding.
-pub trait Number<const BYTES: usize>: Copy {
+pub(crate) trait Number<const BYTES: usize>: Copy {
     fn to_bytes(self) -> [u8; BYTES];
     fn from_bytes(bytes: [u8; BYTES]) -> Self;
 }
@@ -37,7 +37,7 @@ macro_rules! number {
 number! { i64, 8; u64, 8; f64, 8; u32, 4; }
 
 /// Appends numbers without a count prefix.
-pub fn put_numbers<const BYTES: usize, T: Number<BYTES>>(out: &mut Vec<u8>, numbers: &[T]) {
+pub(crate) fn put_numbers<const BYTES: usize, T: Number<BYTES>>(out: &mut Vec<u8>, numbers: &[T]) {
     let start = out.len();
     out.resize(start + numbers.len() * BYTES, 0);
     for (to, number) in out[start..].as_chunks_mut().0.iter_mut().zip(numbers) {
@@ -45,7 +45,7 @@ pub fn put_numbers<const BYTES: usize, T: Number<BYTES>>(out: &mut Vec<u8>, numb
     }
 }
 
-pub fn take_numbers<const BYTES: usize, T: Number<BYTES>>(
+pub(crate) fn take_numbers<const BYTES: usize, T: Number<BYTES>>(
     bytes: &mut &[u8],
     count: usize,
 ) -> Result<Vec<T>, Malformed> {

@@ -23,7 +23,7 @@ use super::column::Bitmap;
 const LANES: usize = 16;
 
 /// Counts the present rows within `rows`.
-pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
+pub(crate) fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
     match present {
         None => rows.len(),
         Some(bits) => masked_words(bits, rows).map(|(_, word)| word.count_ones() as usize).sum(),
@@ -31,7 +31,7 @@ pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
 }
 
 /// Returns the first present row within `rows`.
-pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
+pub(crate) fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => (!rows.is_empty()).then_some(rows.start),
         Some(bits) => masked_words(bits, rows)
@@ -41,7 +41,7 @@ pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usi
 }
 
 /// Returns the last present row within `rows`.
-pub fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
+pub(crate) fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => rows.end.checked_sub(1).filter(|_| !rows.is_empty()),
         Some(bits) => masked_words(bits, rows)
@@ -53,7 +53,7 @@ pub fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usiz
 
 /// Calls `visit` with every present row within `rows`, in ascending order.
 #[inline]
-pub fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: impl FnMut(usize)) {
+pub(crate) fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: impl FnMut(usize)) {
     match present {
         None => rows.for_each(each),
         Some(bits) => {
@@ -209,7 +209,7 @@ pub fn sum_integers(values: &[i64], present: Option<&Bitmap>, rows: Range<usize>
 }
 
 /// Returns the wrapping sum of the present values within `rows`, or `None` if there are none.
-pub fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<u64> {
+pub(crate) fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<u64> {
     if count_present(present, rows.clone()) == 0 {
         return None;
     }
@@ -325,7 +325,7 @@ fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
 /// Returns the maximum of a dense slice if `is_max` is set, otherwise the minimum. Returns `None` if the
 /// slice is empty or starts with NaN.
 #[inline]
-pub fn extreme_value<T: Scalar>(slice: &[T], is_max: bool) -> Option<T> {
+pub(crate) fn extreme_value<T: Scalar>(slice: &[T], is_max: bool) -> Option<T> {
     let best = if is_max { best_value(slice, &|a, b| a > b) } else { best_value(slice, &|a, b| a < b) };
     best.filter(|best| best.partial_cmp(best).is_some())
 }

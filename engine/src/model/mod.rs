@@ -7,19 +7,19 @@
 
 pub mod batch;
 pub mod binary;
-pub mod column;
-pub mod column_binary;
-pub mod field;
-pub mod id;
+pub(crate) mod column;
+pub(crate) mod column_binary;
+pub(crate) mod field;
+pub(crate) mod id;
 pub mod kernel;
 mod late_runs;
 mod mixed_types;
 mod row_order;
-pub mod rows;
+pub(crate) mod rows;
 pub mod series_key;
 mod tag_filter;
 mod tag_names;
-pub mod time;
+pub(crate) mod time;
 mod time_order;
 mod union;
 pub mod varint;

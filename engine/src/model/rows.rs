@@ -32,13 +32,13 @@ pub struct Rows {
 pub(super) const LINEAR_SEARCH_MAX: usize = 16;
 
 /// Looks up fields by name. Uses a hash map if there are many, because a measurement may have thousands.
-pub enum FieldFinder<'a> {
+pub(crate) enum FieldFinder<'a> {
     Few(&'a [Field]),
     Many(HashMap<&'a [u8], usize>),
 }
 
 impl<'a> FieldFinder<'a> {
-    pub fn new(fields: &'a [Field]) -> Self {
+    pub(crate) fn new(fields: &'a [Field]) -> Self {
         if fields.len() <= LINEAR_SEARCH_MAX {
             return Self::Few(fields);
         }
@@ -47,7 +47,7 @@ impl<'a> FieldFinder<'a> {
 
     /// Returns the position of a column with this name. If the field has several types, any of its columns
     /// may be returned.
-    pub fn position(&self, name: &[u8]) -> Option<usize> {
+    pub(crate) fn position(&self, name: &[u8]) -> Option<usize> {
         match self {
             Self::Few(fields) => fields.iter().position(|field| field.name == name),
             Self::Many(at) => at.get(name).copied(),
@@ -60,22 +60,22 @@ impl Rows {
         self.times.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.times.is_empty()
     }
 
     /// Returns the size of the timestamps and columns in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         8 * self.len() + self.columns.iter().map(Column::bytes).sum::<usize>()
     }
 
     /// Returns the position of the column with this name and type.
-    pub fn position(&self, field: &Field) -> Option<usize> {
+    pub(crate) fn position(&self, field: &Field) -> Option<usize> {
         self.fields.iter().position(|known| known == field)
     }
 
     /// Returns an index for repeated lookups by name.
-    pub fn finder(&self) -> FieldFinder<'_> {
+    pub(crate) fn finder(&self) -> FieldFinder<'_> {
         FieldFinder::new(&self.fields)
     }
 
@@ -98,7 +98,7 @@ impl Rows {
     }
 
     /// Returns whether the timestamps are strictly increasing, as TSM files and scans require.
-    pub fn is_in_order(&self) -> bool {
+    pub(crate) fn is_in_order(&self) -> bool {
         self.times.windows(2).all(|pair| pair[0] < pair[1])
     }
 
@@ -205,7 +205,7 @@ impl Rows {
     }
 
     /// Keeps only the rows within `range`. The rows must be sorted.
-    pub fn retain_range(&mut self, range: TimeRange) {
+    pub(crate) fn retain_range(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);
         let end = self.times.partition_point(|&time| time < range.end).max(start);
         if start == 0 && end == self.len() {
@@ -218,7 +218,7 @@ impl Rows {
     }
 
     /// Returns a copy of rows `start..end`.
-    pub fn slice(&self, start: usize, end: usize) -> Rows {
+    pub(crate) fn slice(&self, start: usize, end: usize) -> Rows {
         Rows {
             times: self.times[start..end].to_vec(),
             fields: self.fields.clone(),
@@ -227,7 +227,7 @@ impl Rows {
     }
 
     /// Removes the rows within `range`. The rows must be sorted.
-    pub fn remove(&mut self, range: TimeRange) {
+    pub(crate) fn remove(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);
         let end = self.times.partition_point(|&time| time < range.end).max(start);
         if start == end {
@@ -242,7 +242,7 @@ impl Rows {
     }
 
     /// Removes columns without any value, and rows without any value.
-    pub fn drop_absent(&mut self) {
+    pub(crate) fn drop_absent(&mut self) {
         let mut at = 0;
         while at < self.columns.len() {
             if self.columns[at].present.as_ref().is_some_and(|bits| bits.count() == 0) {
@@ -273,7 +273,7 @@ impl Rows {
 
 impl Column {
     /// Creates a column of `rows` absent values.
-    pub fn absent_rows(field_type: FieldType, rows: usize) -> Self {
+    pub(crate) fn absent_rows(field_type: FieldType, rows: usize) -> Self {
         let mut column = Self::empty(field_type);
         column.append_absent(rows);
         column
@@ -291,7 +291,7 @@ impl Column {
     }
 
     /// Adds `rows` absent values.
-    pub fn append_absent(&mut self, rows: usize) {
+    pub(crate) fn append_absent(&mut self, rows: usize) {
         if rows == 0 {
             return;
         }

@@ -32,7 +32,7 @@ pub fn tags(key: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> 
 }
 
 /// Like [`tags`], for a key whose measurement is known to end at offset `at`.
-pub fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+pub(crate) fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     let tags = TagsEscaped::new(key, at);
     let is_plain = tags.is_plain;
     let unescaped = move |bytes| if is_plain { Cow::Borrowed(bytes) } else { unescape_tag(bytes) };
@@ -40,7 +40,7 @@ pub fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>,
 }
 
 /// Iterates over the tag names and values of a canonical key without unescaping them.
-pub fn tags_escaped(key: &[u8]) -> TagsEscaped<'_> {
+pub(crate) fn tags_escaped(key: &[u8]) -> TagsEscaped<'_> {
     TagsEscaped::new(key, measurement_escaped(key).len())
 }
 
@@ -50,7 +50,7 @@ pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
 }
 
 /// The iterator returned by [`tags_escaped`].
-pub struct TagsEscaped<'a> {
+pub(crate) struct TagsEscaped<'a> {
     rest: &'a [u8],
     /// Whether the tags contain no backslash.
     is_plain: bool,
@@ -115,7 +115,7 @@ fn unescape<'a>(bytes: &'a [u8], special: &[u8]) -> Cow<'a, [u8]> {
 }
 
 /// Unescapes a measurement name.
-pub fn unescape_measurement(bytes: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn unescape_measurement(bytes: &[u8]) -> Cow<'_, [u8]> {
     unescape(bytes, b", ")
 }
 

@@ -18,14 +18,14 @@ impl TagNames {
     }
 
     /// Creates the set from names with explicit output positions.
-    pub fn with_positions(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
+    pub(crate) fn with_positions(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
         let mut names: Vec<(Vec<u8>, usize)> = names.collect();
         names.sort_unstable();
         Self { names }
     }
 
     /// Calls `visit` with the output position and value of each requested tag that the series has.
-    pub fn for_each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
+    pub(crate) fn for_each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
         if self.names.is_empty() {
             return;
         }

@@ -43,30 +43,30 @@ struct MergeState {
 }
 
 impl IncrementalSort {
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.positions.clear();
         self.earlier.clear();
         (self.width, self.at, self.merging) = (0, 0, None);
     }
 
     /// Returns the memory in use, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of::<u32>() * (self.positions.capacity() + self.earlier.capacity())
     }
 
     /// Returns whether the sort of `rows` rows is complete.
-    pub fn is_complete(&self, rows: usize) -> bool {
+    pub(crate) fn is_complete(&self, rows: usize) -> bool {
         self.positions.len() == rows && self.width >= rows
     }
 
     /// Returns the row positions in timestamp order. Valid once [`is_complete`](Self::is_complete) returns
     /// true.
-    pub fn positions(&self) -> &[u32] {
+    pub(crate) fn positions(&self) -> &[u32] {
         &self.positions
     }
 
     /// Performs one bounded step and returns its estimated cost in nanoseconds.
-    pub fn step(&mut self, times: &[i64]) -> u64 {
+    pub(crate) fn step(&mut self, times: &[i64]) -> u64 {
         let work = if self.positions.len() < times.len() {
             self.sort_next_run(times)
         } else if let Some(merging) = self.merging.take() {

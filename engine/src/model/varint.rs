@@ -30,7 +30,7 @@ fn varint_length(value: u64) -> usize {
 
 /// Returns the total encoded length of several varints.
 #[inline(always)]
-pub fn varints_length<const N: usize>(values: [u64; N]) -> usize {
+pub(crate) fn varints_length<const N: usize>(values: [u64; N]) -> usize {
     if are_small(&values) { N } else { values.iter().map(|&value| varint_length(value)).sum() }
 }
 
@@ -58,7 +58,7 @@ fn write_varint(out: &mut [u8], length: &mut usize, mut value: u64) {
 
 /// Calls [`write_varint`] for each value, with a fast path for one-byte values.
 #[inline(always)]
-pub fn write_varints<const N: usize>(out: &mut [u8], length: &mut usize, values: [u64; N]) {
+pub(crate) fn write_varints<const N: usize>(out: &mut [u8], length: &mut usize, values: [u64; N]) {
     if are_small(&values) {
         let out = out[*length..].first_chunk_mut::<N>().expect("BUG: buffer is too small for the varints");
         for (byte, value) in out.iter_mut().zip(values) {
@@ -89,7 +89,7 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Decodes `N` varints and advances `bytes`. Returns `None` if one is invalid, in which case the preceding
 /// ones have been consumed.
 #[inline(always)]
-pub fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
+pub(crate) fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut values = [0; N];
     if let Some((small, rest)) = bytes.split_first_chunk::<N>() {
         for (value, byte) in values.iter_mut().zip(small) {

@@ -25,7 +25,7 @@ use super::time::TimeRange;
 pub type Version = (u64, u64);
 
 /// Returns the highest version below this one, saturating at zero.
-pub fn predecessor((clock, node): Version) -> Version {
+pub(crate) fn predecessor((clock, node): Version) -> Version {
     match (clock, node) {
         (0, 0) => (0, 0),
         (_, 0) => (clock - 1, u64::MAX),
@@ -42,7 +42,7 @@ pub fn is_version(name: &[u8]) -> bool {
 }
 
 /// Returns the names of all version columns that can apply to these fields.
-pub fn names_for(fields: &[Vec<u8>]) -> Vec<Vec<u8>> {
+pub(crate) fn names_for(fields: &[Vec<u8>]) -> Vec<Vec<u8>> {
     std::iter::once(NAME.to_vec()).chain(fields.iter().map(|field| name_for(field))).collect()
 }
 
@@ -111,7 +111,7 @@ fn sort_groups_by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usiz
 
 impl Rows {
     /// Returns whether there are any version columns.
-    pub fn has_versions(&self) -> bool {
+    pub(crate) fn has_versions(&self) -> bool {
         self.fields.iter().any(|field| is_version(&field.name))
     }
 
@@ -160,7 +160,7 @@ impl Rows {
 
     /// Removes the versions within `replicated`, and any floor added by
     /// [`set_version_floor`](Self::set_version_floor).
-    pub fn strip_versions(&mut self, replicated: &Range<Version>) {
+    pub(crate) fn strip_versions(&mut self, replicated: &Range<Version>) {
         if !self.has_versions() {
             return;
         }
@@ -202,7 +202,7 @@ impl Rows {
     ///
     /// An unversioned value counts as having the last version before `replicated`. It is kept, with that
     /// version, if the version is at or after the start of `span`.
-    pub fn retain_versions(&mut self, span: &Range<Version>, replicated: Version) {
+    pub(crate) fn retain_versions(&mut self, span: &Range<Version>, replicated: Version) {
         let (versions, since, end) = (VersionColumns::new(self), to_bytes(span.start), to_bytes(span.end));
         let last_replicated = to_bytes(predecessor(replicated));
         let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
@@ -253,7 +253,7 @@ impl Rows {
     }
 
     /// Makes unversioned values count as just newer than `floor` in later merges.
-    pub fn set_version_floor(&mut self, floor: Version) {
+    pub(crate) fn set_version_floor(&mut self, floor: Version) {
         if floor == (0, 0) {
             return;
         }
@@ -280,7 +280,7 @@ impl Rows {
     }
 
     /// Removes the values within `range` whose version is lower than `before`. The rows must be sorted.
-    pub fn remove_older(&mut self, range: TimeRange, before: Version) {
+    pub(crate) fn remove_older(&mut self, range: TimeRange, before: Version) {
         if !self.has_versions() {
             return self.remove(range);
         }

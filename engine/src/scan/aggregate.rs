@@ -22,7 +22,7 @@ use crate::limits::rows_max;
 use crate::model::{Rows, TimeRange, Value, Window, kernel};
 
 /// Computes partial aggregates. Holds the parameters shared by all series of a scan.
-pub struct PartialAggregator<'a, D: Disk> {
+pub(crate) struct PartialAggregator<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
     pub calls: &'a [PartialCall],
@@ -32,7 +32,7 @@ pub struct PartialAggregator<'a, D: Disk> {
 }
 
 /// The partial aggregates of one tag set, and the bytes reserved for them.
-pub struct AggregationState {
+pub(crate) struct AggregationState {
     pub table: PartialTable,
     reserved: u64,
 }
@@ -64,13 +64,13 @@ const CALL_NS: u64 = 100;
 const STATS_NS: u64 = 60;
 
 impl<D: Disk> PartialAggregator<'_, D> {
-    pub fn new_state(&self) -> AggregationState {
+    pub(crate) fn new_state(&self) -> AggregationState {
         let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types());
         AggregationState { table, reserved: 0 }
     }
 
     /// Adds one series to the aggregates.
-    pub async fn add_series(&self, state: &mut AggregationState, found: &FoundSeries) -> Result<()> {
+    pub(crate) async fn add_series(&self, state: &mut AggregationState, found: &FoundSeries) -> Result<()> {
         let Some(series) = self.projection.for_series(&found.key) else { return Ok(()) };
         let is_first_or_last = |kind: PartialKind| matches!(kind, PartialKind::First | PartialKind::Last);
         if self.window.is_none() && self.calls.iter().all(|call| is_first_or_last(call.kind)) {
@@ -87,7 +87,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
     }
 
     /// Returns the tag set's window starts and partial aggregates, and releases its memory reservation.
-    pub fn finish(
+    pub(crate) fn finish(
         &self,
         state: AggregationState,
         descending: bool,

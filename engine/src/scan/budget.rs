@@ -7,7 +7,7 @@ use crate::pool::Reservation;
 
 /// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
 /// Dropping the budget releases everything.
-pub struct Budget {
+pub(crate) struct Budget {
     used: Cell<u64>,
     peak: Cell<u64>,
     max: u64,
@@ -15,12 +15,12 @@ pub struct Budget {
 }
 
 impl Budget {
-    pub fn new(max: u64, reservation: Option<Reservation>) -> Self {
+    pub(crate) fn new(max: u64, reservation: Option<Reservation>) -> Self {
         Self { used: Cell::new(0), peak: Cell::new(0), max, reservation: reservation.map(RefCell::new) }
     }
 
     /// Reserves `bytes`. Returns `Error::Budget` if that would exceed the scan's limit or the core's pool.
-    pub fn reserve(&self, bytes: u64) -> Result<()> {
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
         let wanted = self.used.get() + bytes;
         if wanted > self.max {
             return Err(Error::Budget { requested: wanted, max: self.max });
@@ -37,7 +37,7 @@ impl Budget {
         Ok(())
     }
 
-    pub fn release(&self, bytes: u64) {
+    pub(crate) fn release(&self, bytes: u64) {
         let bytes = bytes.min(self.used.get());
         self.used.set(self.used.get() - bytes);
         if let Some(reservation) = &self.reservation {
@@ -46,7 +46,7 @@ impl Budget {
     }
 
     /// Resizes one reservation from `reserved` to `new_size` bytes, and updates `reserved` on success.
-    pub fn resize(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+    pub(crate) fn resize(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
         if new_size > *reserved {
             self.reserve(new_size - *reserved)?;
         } else {
@@ -56,16 +56,16 @@ impl Budget {
         Ok(())
     }
 
-    pub fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.used.get()
     }
 
     /// Returns the peak usage in bytes.
-    pub fn peak(&self) -> u64 {
+    pub(crate) fn peak(&self) -> u64 {
         self.peak.get()
     }
 
-    pub fn free(&self) -> u64 {
+    pub(crate) fn free(&self) -> u64 {
         self.max - self.used.get()
     }
 }

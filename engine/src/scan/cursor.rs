@@ -24,7 +24,7 @@ use crate::error::Result;
 use crate::model::{Rows, TimeRange, split_for_merge};
 
 /// The next part of a series, returned by [`Cursor::next`].
-pub enum CursorItem {
+pub(crate) enum CursorItem {
     /// A block that no other source or tombstone overlaps. Read it with [`Cursor::read`].
     Unread(UnreadBlock),
     /// Rows within the time range that are not deleted. Never empty.
@@ -32,7 +32,7 @@ pub enum CursorItem {
 }
 
 /// A block that has not been read yet. See [`CursorItem::Unread`].
-pub struct UnreadBlock {
+pub(crate) struct UnreadBlock {
     pub occurrence: Occurrence,
     pub block: Block,
     /// True if all of the block's rows are within the cursor's time range.
@@ -40,7 +40,7 @@ pub struct UnreadBlock {
 }
 
 /// Iterates over one series of a scan. Holds at most one decoded block per input.
-pub struct Cursor {
+pub(crate) struct Cursor {
     inputs: Vec<CursorInput>,
     time: TimeRange,
     descending: bool,
@@ -90,7 +90,7 @@ impl CursorInput {
 impl Cursor {
     /// Creates a cursor, skipping occurrences outside `time`. `rows_hint` is the number of rows after which
     /// the caller may stop.
-    pub fn new<D: Disk>(
+    pub(crate) fn new<D: Disk>(
         sources: &Sources<D>,
         occurrences: impl IntoIterator<Item = SeriesLocation>,
         time: TimeRange,
@@ -116,7 +116,7 @@ impl Cursor {
 
     /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
     /// `None` at the end.
-    pub async fn bound<D: Disk>(
+    pub(crate) async fn bound<D: Disk>(
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
@@ -139,7 +139,7 @@ impl Cursor {
     }
 
     /// Returns the next item, or `None` at the end.
-    pub async fn next<D: Disk>(
+    pub(crate) async fn next<D: Disk>(
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
@@ -190,7 +190,7 @@ impl Cursor {
     }
 
     /// Reads the rows of an unread block that are within the time range.
-    pub async fn read<D: Disk>(
+    pub(crate) async fn read<D: Disk>(
         &self,
         sources: &Sources<D>,
         unread: &UnreadBlock,
@@ -205,7 +205,7 @@ impl Cursor {
 
     /// Returns a partly consumed block from [`next`](Self::next) to the cursor. Iteration continues with the
     /// rows after `resume` in the cursor's direction.
-    pub fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
+    pub(crate) fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
         self.advance_past(resume);
         let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
         if let Some(blocks) = input.and_then(|input| input.blocks.as_mut()) {

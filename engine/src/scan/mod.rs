@@ -17,24 +17,24 @@
 //!
 //! The query layer also uses [`merge_partials`] and [`filter::Program`] directly.
 
-pub mod aggregate;
+pub(crate) mod aggregate;
 pub mod binary;
-pub mod budget;
-pub mod cursor;
+pub(crate) mod budget;
+pub(crate) mod cursor;
 pub mod filter;
 pub mod gather;
-pub mod ordered;
+pub(crate) mod ordered;
 pub mod partial;
-pub mod passes;
-pub mod projection;
+pub(crate) mod passes;
+pub(crate) mod projection;
 pub mod request;
-pub mod rows;
-pub mod schema_query;
-pub mod select;
+pub(crate) mod rows;
+pub(crate) mod schema_query;
+pub(crate) mod select;
 pub mod source;
-pub mod tag_sets;
+pub(crate) mod tag_sets;
 pub mod top_series;
-pub mod window;
+pub(crate) mod window;
 
 use std::collections::VecDeque;
 
@@ -288,7 +288,7 @@ impl<D: Disk> Scan<D> {
     }
 
     /// Returns the bytes currently reserved.
-    pub fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.budget.used()
     }
 

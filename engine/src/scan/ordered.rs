@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::model::TagFilter;
 
 /// Reads the rows of one tag set in time order.
-pub struct OrderedReader {
+pub(crate) struct OrderedReader {
     group: ScanGroup,
     /// The filter that selects the tag set's series, and the maximum number of series (0 means no limit).
     filter: Option<TagFilter>,
@@ -27,7 +27,7 @@ enum Strategy {
 impl OrderedReader {
     /// Creates a reader. Pass `None` for `merge` if the series do not all fit in memory. A `limit` of 0 means
     /// all rows.
-    pub fn new(
+    pub(crate) fn new(
         group: ScanGroup,
         merge: Option<SeriesMerger>,
         filter: Option<TagFilter>,
@@ -41,12 +41,12 @@ impl OrderedReader {
 
     /// Returns whether the reader can switch to multiple passes when memory runs out. Multi-pass reading does
     /// not support lookahead order.
-    pub fn can_fall_back(&self) -> bool {
+    pub(crate) fn can_fall_back(&self) -> bool {
         matches!(&self.strategy, Strategy::Merge(merge) if !merge.is_lookahead())
     }
 
     /// Switches to multi-pass reading, continuing after the last row returned.
-    pub fn into_multi_pass<D: Disk>(mut self, context: &ReadContext<'_, D>) -> Self {
+    pub(crate) fn into_multi_pass<D: Disk>(mut self, context: &ReadContext<'_, D>) -> Self {
         let passes = Strategy::MultiPass(MultiPassReader::new(self.last.clone()));
         if let Strategy::Merge(merge) = std::mem::replace(&mut self.strategy, passes) {
             merge.finish(context.budget);
@@ -54,7 +54,7 @@ impl OrderedReader {
         self
     }
 
-    pub async fn next<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<ScanChunk>> {
+    pub(crate) async fn next<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<ScanChunk>> {
         let (filter, series_max) = (self.filter.as_ref(), self.series_max);
         let chunk = match &mut self.strategy {
             Strategy::Merge(merge) => merge.next(context, &self.group).await?,
@@ -73,7 +73,7 @@ impl OrderedReader {
     }
 
     /// Releases the reader's memory reservation.
-    pub fn finish<D: Disk>(self, context: &ReadContext<'_, D>) {
+    pub(crate) fn finish<D: Disk>(self, context: &ReadContext<'_, D>) {
         match self.strategy {
             Strategy::Merge(merge) => merge.finish(context.budget),
             Strategy::MultiPass(passes) => passes.finish(context),

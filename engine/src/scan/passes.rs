@@ -34,7 +34,7 @@ const BUDGET_DIVISOR: u64 = 2;
 
 /// A position in a tag set's row order: directed time, then series key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Position {
+pub(crate) struct Position {
     pub time: i64,
     pub key: Vec<u8>,
 }
@@ -51,7 +51,7 @@ struct RowEntry {
 }
 
 /// Reads the rows of one tag set in multiple passes. See the module documentation.
-pub struct MultiPassReader {
+pub(crate) struct MultiPassReader {
     /// The next pass starts after this position, or at the first row if `None`.
     after: Option<Position>,
     /// True if rows remain for a later pass.
@@ -78,13 +78,13 @@ struct Pass {
 
 impl MultiPassReader {
     /// Creates a reader for all rows after `after`.
-    pub fn new(after: Option<Position>) -> Self {
+    pub(crate) fn new(after: Option<Position>) -> Self {
         Self { after, has_more: true, pass: Pass::default(), ordered: Vec::new() }
     }
 
     /// Returns the next chunk of at most `rows_max` rows, or `None` at the end. `series_max` is the request's
     /// series limit.
-    pub async fn next<D: Disk>(
+    pub(crate) async fn next<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
         filter: Option<&TagFilter>,
@@ -198,7 +198,7 @@ impl MultiPassReader {
     }
 
     /// Releases the reader's memory reservation.
-    pub fn finish<D: Disk>(mut self, context: &ReadContext<'_, D>) {
+    pub(crate) fn finish<D: Disk>(mut self, context: &ReadContext<'_, D>) {
         self.pass.clear(context);
     }
 }

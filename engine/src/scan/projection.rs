@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
 
 /// The fields that a scan decodes and the columns that it outputs. One per scan.
-pub struct Projection {
+pub(crate) struct Projection {
     /// The distinct names of the stored fields to decode.
     pub fields: Vec<Vec<u8>>,
     positions: HashMap<Vec<u8>, usize>,
@@ -24,13 +24,13 @@ pub struct Projection {
 }
 
 /// One output column.
-pub enum Output {
+pub(crate) enum Output {
     Field { field_index: usize, as_type: FieldType, cast: bool },
     Tag { name: Vec<u8> },
 }
 
 /// The row filter and tag values for one series.
-pub struct SeriesProjection {
+pub(crate) struct SeriesProjection {
     /// `None` if all rows pass.
     filter: Option<SeriesProgram>,
     /// For each output, the tag value if the output is a tag that the series has.
@@ -39,13 +39,13 @@ pub struct SeriesProjection {
 
 /// Projected rows, with one column per output.
 #[derive(Debug, Clone, Default)]
-pub struct OutputRows {
+pub(crate) struct OutputRows {
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
 }
 
 impl Projection {
-    pub fn new(request: &ScanRequest) -> Result<Self> {
+    pub(crate) fn new(request: &ScanRequest) -> Result<Self> {
         let mut fields: Vec<Vec<u8>> = Vec::new();
         let mut positions: HashMap<Vec<u8>, usize> = HashMap::new();
         let mut position = |name: &Vec<u8>| {
@@ -83,13 +83,13 @@ impl Projection {
     }
 
     /// Returns the type of each output.
-    pub fn types(&self) -> Vec<FieldType> {
+    pub(crate) fn types(&self) -> Vec<FieldType> {
         self.outputs.iter().map(Output::field_type).collect()
     }
 
     /// Specializes the projection for the series with this canonical key. Returns `None` if none of its rows
     /// can pass the filter.
-    pub fn for_series(&self, key: &[u8]) -> Option<SeriesProjection> {
+    pub(crate) fn for_series(&self, key: &[u8]) -> Option<SeriesProjection> {
         let filter = match &self.filter {
             None => None,
             Some(program) => match program.match_series(&|name| series_key::tag_value(key, name)) {
@@ -107,7 +107,7 @@ impl Projection {
 
     /// Filters rows and converts them to the output columns. Rows that have none of the requested fields are
     /// dropped.
-    pub fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
+    pub(crate) fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         if !rows.has_mixed_types() {
             return self.project_one_type(series, rows);
         }
@@ -169,7 +169,7 @@ impl Projection {
     /// `value` returns a stored field's value at that time: `None` if it is unknown, and `Some(None)` if the
     /// field has no value. Returns `None` if any value is unknown or the row has none of the requested
     /// fields.
-    pub fn project_one(
+    pub(crate) fn project_one(
         &self,
         series: &SeriesProjection,
         time: i64,
@@ -193,7 +193,7 @@ impl Projection {
 
     /// Returns whether some output field has a value in every row, which guarantees that no row is dropped
     /// for having no fields.
-    pub fn keeps_every_row(&self, rows: &Rows) -> bool {
+    pub(crate) fn keeps_every_row(&self, rows: &Rows) -> bool {
         let finder = rows.finder();
         self.outputs.iter().any(|output| match output {
             Output::Field { field_index, as_type, .. } => {
@@ -226,14 +226,14 @@ impl Projection {
 }
 
 impl SeriesProjection {
-    pub fn filter(&self) -> Option<&SeriesProgram> {
+    pub(crate) fn filter(&self) -> Option<&SeriesProgram> {
         self.filter.as_ref()
     }
 }
 
 impl Projection {
     /// Returns the name of the filter's field at index `at`.
-    pub fn filter_field(&self, at: usize) -> Option<&[u8]> {
+    pub(crate) fn filter_field(&self, at: usize) -> Option<&[u8]> {
         self.filter_fields.get(at).map(|index| self.fields[*index].as_slice())
     }
 }
@@ -246,7 +246,7 @@ impl Output {
         }
     }
 
-    pub fn field_type(&self) -> FieldType {
+    pub(crate) fn field_type(&self) -> FieldType {
         match self {
             Self::Field { as_type, .. } => *as_type,
             Self::Tag { .. } => FieldType::String,
@@ -255,22 +255,22 @@ impl Output {
 }
 
 impl OutputRows {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.times.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.times.is_empty()
     }
 
     /// Returns the memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let columns: usize = self.columns.iter().map(Column::bytes).sum();
         (self.times.len() * 8 + columns) as u64
     }
 
     /// Keeps only the rows in `start..end`.
-    pub fn retain_range(&mut self, start: usize, end: usize) {
+    pub(crate) fn retain_range(&mut self, start: usize, end: usize) {
         if start == 0 && end == self.len() {
             return;
         }
@@ -289,7 +289,7 @@ fn tag_column(value: Option<&[u8]>, rows: usize) -> Column {
 }
 
 /// Converts a column to `as_type`. Returns `None` if the conversion is not allowed.
-pub fn convert_column(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
+pub(crate) fn convert_column(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
     if column.field_type() == as_type {
         return Some(column);
     }

@@ -29,9 +29,9 @@ use crate::model::{Column, Rows, TimeRange};
 
 /// Target number of rows per chunk: large enough to amortize the cost of a message, and small enough for the
 /// L1 and L2 caches.
-pub const CHUNK_ROWS: usize = 1024;
+pub(crate) const CHUNK_ROWS: usize = 1024;
 /// The largest limit that [`TopRows`] handles.
-pub const TOP_ROWS_MAX: u64 = 4096;
+pub(crate) const TOP_ROWS_MAX: u64 = 4096;
 /// Minimum number of rows that a merge buffers per series when memory is short, so that a block is read at
 /// most 64 times.
 const BUFFERED_ROWS_MIN: u64 = 16;
@@ -42,7 +42,7 @@ const ITEM_NS: u64 = 500;
 const COLUMN_NS: u64 = 40;
 
 /// The state shared by all series of a scan that returns rows.
-pub struct ReadContext<'a, D: Disk> {
+pub(crate) struct ReadContext<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
     pub time: TimeRange,
@@ -270,7 +270,7 @@ impl ChunkKeys {
 }
 
 /// The first `limit` rows of a tag set among the series seen so far. Used for small limits.
-pub struct TopRows {
+pub(crate) struct TopRows {
     limit: usize,
     /// (directed time, series index, chunk, row) of each retained row, in output order.
     entries: Vec<(i64, u32, u32, u32)>,
@@ -285,7 +285,7 @@ pub struct TopRows {
 const TOP_CHUNKS_MAX: usize = 64;
 
 impl TopRows {
-    pub fn new(limit: u64) -> Self {
+    pub(crate) fn new(limit: u64) -> Self {
         let limit = limit as usize;
         Self { limit, entries: Vec::new(), chunks: Vec::new(), keys: Vec::new(), next_series: 0, reserved: 0 }
     }
@@ -296,7 +296,7 @@ impl TopRows {
     }
 
     /// Adds the qualifying rows of a series. Series must be added in key order.
-    pub async fn add_series<D: Disk>(
+    pub(crate) async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
         found: FoundSeries,
@@ -365,12 +365,12 @@ impl TopRows {
     }
 
     /// Discards the rows and releases their memory reservation.
-    pub fn abandon(self, budget: &Budget) {
+    pub(crate) fn abandon(self, budget: &Budget) {
         budget.release(self.reserved);
     }
 
     /// Returns the result chunks and releases the memory reservation.
-    pub fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
+    pub(crate) fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
         budget.release(self.reserved);
         // Usually all rows come from one series and need no compaction.
         let is_compact = |chunk: &Rc<OutputRows>| {
@@ -414,7 +414,7 @@ impl TopRows {
 }
 
 /// A k-way merge of all series of a tag set. See the module documentation.
-pub struct SeriesMerger {
+pub(crate) struct SeriesMerger {
     series: Vec<MergeInput>,
     /// (directed time, series index) of each series' next row. In lookahead mode, the time is that of the
     /// series' previous row.
@@ -441,7 +441,7 @@ const SERIES_BYTES: u64 = 400;
 impl SeriesMerger {
     /// Creates a merge of all series of the tag set, which must be in key order. A `limit` of 0 means all
     /// rows.
-    pub async fn new<D: Disk>(
+    pub(crate) async fn new<D: Disk>(
         context: &ReadContext<'_, D>,
         found: Vec<FoundSeries>,
         limit: u64,
@@ -481,12 +481,12 @@ impl SeriesMerger {
     }
 
     /// Returns whether the merge is in lookahead mode. See [`super::request::ScanOutput::Rows`].
-    pub fn is_lookahead(&self) -> bool {
+    pub(crate) fn is_lookahead(&self) -> bool {
         self.lookahead
     }
 
     /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or `None` at the end.
-    pub async fn next<D: Disk>(
+    pub(crate) async fn next<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
         group: &ScanGroup,
@@ -612,7 +612,7 @@ impl SeriesMerger {
     }
 
     /// Releases the merge's remaining memory reservation.
-    pub fn finish(self, budget: &Budget) {
+    pub(crate) fn finish(self, budget: &Budget) {
         let reserved: u64 = self.series.iter().map(|input| input.reserved + SERIES_BYTES).sum();
         budget.release(reserved);
     }

@@ -38,7 +38,7 @@ pub async fn query_schema<D: Disk>(
 }
 
 /// Executes a schema query over sources that are already open. See [`query_schema`].
-pub async fn query_schema_from_sources<D: Disk>(
+pub(crate) async fn query_schema_from_sources<D: Disk>(
     shards: Vec<ShardSources<D>>,
     request: &SchemaQuery,
     reservation: Option<Reservation>,

@@ -21,7 +21,7 @@ const DENSE_DIVISOR: usize = 8;
 
 /// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter or
 /// many series match; the caller must then scan and test every key.
-pub async fn matching_positions<D: Disk>(
+pub(crate) async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
     measurement: &[u8],
     filter: Option<&TagFilter>,

@@ -23,7 +23,7 @@ const BUDGET_DIVISOR: u64 = 2;
 const BLOCKS_DIVISOR: u64 = 8;
 
 /// Iterates over the tag sets of one scan. See the module documentation.
-pub enum TagSets<D: Disk> {
+pub(crate) enum TagSets<D: Disk> {
     Unresolved,
     /// A single tag set, whose series are streamed.
     One(Option<SeriesStream<D>>),
@@ -36,7 +36,7 @@ pub enum TagSets<D: Disk> {
 
 /// The series of a tag set.
 #[derive(Default)]
-pub struct SeriesList {
+pub(crate) struct SeriesList {
     /// `None` if there are too many series to hold in memory.
     series: Option<Vec<FoundSeries>>,
     /// Bytes reserved from the budget.
@@ -44,7 +44,7 @@ pub struct SeriesList {
 }
 
 /// The series of the current tag set.
-pub enum Members<D: Disk> {
+pub(crate) enum Members<D: Disk> {
     /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
     Stream {
         stream: SeriesStream<D>,
@@ -54,10 +54,10 @@ pub enum Members<D: Disk> {
 }
 
 /// A tag set, its series, and the bytes reserved for them.
-pub type TagSet<D> = (ScanGroup, Members<D>, u64);
+pub(crate) type TagSet<D> = (ScanGroup, Members<D>, u64);
 
 impl<D: Disk> TagSets<D> {
-    pub async fn next(
+    pub(crate) async fn next(
         &mut self,
         sources: &Sources<D>,
         request: &ScanRequest,
@@ -134,17 +134,17 @@ impl<D: Disk> TagSets<D> {
 
 /// Limits the memory used for the block indexes of listed series. Indexes that do not fit are looked up again
 /// later.
-pub struct BlockIndexRetention {
+pub(crate) struct BlockIndexRetention {
     bytes_left: u64,
 }
 
 impl BlockIndexRetention {
-    pub fn new(budget: &Budget) -> Self {
+    pub(crate) fn new(budget: &Budget) -> Self {
         Self { bytes_left: budget.free() / BLOCKS_DIVISOR }
     }
 
     /// Accounts for the block indexes of a series, or drops them if they do not fit.
-    pub fn retain_or_drop(&mut self, found: &mut FoundSeries) {
+    pub(crate) fn retain_or_drop(&mut self, found: &mut FoundSeries) {
         match self.bytes_left.checked_sub(found.blocks_bytes() as u64) {
             Some(left) => self.bytes_left = left,
             None => found.drop_blocks(),
@@ -172,7 +172,7 @@ fn access_pattern(request: &ScanRequest) -> AccessPattern {
 }
 
 /// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
-pub fn check_series_limit(found: u64, max: u64) -> Result<()> {
+pub(crate) fn check_series_limit(found: u64, max: u64) -> Result<()> {
     if max > 0 && found > max {
         return Err(Error::Limit { name: "max-select-series".into(), requested: found, max });
     }
@@ -180,7 +180,7 @@ pub fn check_series_limit(found: u64, max: u64) -> Result<()> {
 }
 
 /// Returns a filter that selects the series of one tag set.
-pub fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
+pub(crate) fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
     if request.dimensions.is_empty() {
         return request.series.clone();
     }

@@ -16,7 +16,7 @@ const PART_BYTES: u64 = 24;
 /// key.
 type SortKey = Vec<Vec<u8>>;
 
-pub struct TopSeries<'a> {
+pub(crate) struct TopSeries<'a> {
     order: &'a SeriesOrder,
     names: TagNames,
     /// The row filter. A series is skipped if none of its rows can pass.
@@ -27,7 +27,7 @@ pub struct TopSeries<'a> {
 }
 
 impl<'a> TopSeries<'a> {
-    pub fn new(
+    pub(crate) fn new(
         order: &'a SeriesOrder,
         rows: Option<&Expr>,
         count_max: usize,
@@ -42,12 +42,12 @@ impl<'a> TopSeries<'a> {
     }
 
     /// Returns whether `count_max` series have been collected.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.found.len() >= self.count_max
     }
 
     /// Considers a series. Series must be offered in key order.
-    pub fn offer(&mut self, key: Vec<u8>) -> Result<()> {
+    pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
         if let Some(rows) = &self.rows
             && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
         {
@@ -81,7 +81,7 @@ impl<'a> TopSeries<'a> {
     }
 
     /// Returns the keys of the selected series, sorted by series key.
-    pub fn into_keys(self) -> Vec<Vec<u8>> {
+    pub(crate) fn into_keys(self) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = self.found.into_values().collect();
         keys.sort_unstable();
         keys

@@ -10,7 +10,7 @@ use crate::model::Window;
 
 /// The rows of one window within a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub(crate) struct Run {
     /// The window's start time. Without windows, this is the `range_start` passed to [`runs`].
     pub start: i64,
     pub rows: Range<usize>,
@@ -18,12 +18,12 @@ pub struct Run {
 
 /// Splits ascending `times` into one run per window. Without windows, all rows form one run that starts at
 /// `range_start`.
-pub fn runs(window: Option<Window>, range_start: i64, times: &[i64]) -> Runs<'_> {
+pub(crate) fn runs(window: Option<Window>, range_start: i64, times: &[i64]) -> Runs<'_> {
     Runs { window, range_start, times, at: 0, next: None }
 }
 
 /// The iterator returned by [`runs`].
-pub struct Runs<'a> {
+pub(crate) struct Runs<'a> {
     window: Option<Window>,
     range_start: i64,
     times: &'a [i64],
@@ -57,7 +57,7 @@ impl Iterator for Runs<'_> {
 }
 
 /// Returns the start and end of the window that contains `time`. The end is `None` if it exceeds `i64::MAX`.
-pub fn window_bounds(window: Window, time: i64) -> (i64, Option<i64>) {
+pub(crate) fn window_bounds(window: Window, time: i64) -> (i64, Option<i64>) {
     let fast = time
         .checked_sub(window.offset)
         .and_then(|shifted| time.checked_sub(shifted.rem_euclid(window.every)))
@@ -73,7 +73,12 @@ pub fn window_bounds(window: Window, time: i64) -> (i64, Option<i64>) {
 
 /// Returns the start of the window that contains both `first` and `last`, if there is one. Without windows,
 /// returns `range_start`.
-pub fn common_window_start(window: Option<Window>, range_start: i64, first: i64, last: i64) -> Option<i64> {
+pub(crate) fn common_window_start(
+    window: Option<Window>,
+    range_start: i64,
+    first: i64,
+    last: i64,
+) -> Option<i64> {
     let Some(window) = window else { return Some(range_start) };
     let (start, end) = window_bounds(window, first);
     end.is_none_or(|end| last < end).then_some(start)

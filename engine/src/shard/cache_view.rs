@@ -48,7 +48,7 @@ impl CacheView {
     }
 
     /// Returns a range that covers all cached timestamps.
-    pub fn time_range(&self) -> TimeRange {
+    pub(crate) fn time_range(&self) -> TimeRange {
         let hot = self.hot.borrow().time_range();
         match &self.sealed {
             None => hot,
@@ -70,7 +70,11 @@ impl CacheView {
     }
 
     /// Returns the series of one measurement in key order, given the result of [`sorted`](Self::sorted).
-    pub fn measurement_series(&self, sorted: &[SeriesPosition], measurement: &[u8]) -> Vec<SeriesPosition> {
+    pub(crate) fn measurement_series(
+        &self,
+        sorted: &[SeriesPosition],
+        measurement: &[u8],
+    ) -> Vec<SeriesPosition> {
         let mut escaped = Vec::new();
         series_key::escape_measurement_into(&mut escaped, measurement);
         let index = self.index.borrow();
@@ -94,12 +98,12 @@ impl CacheView {
     }
 
     /// Looks up an active series by key.
-    pub fn find(&self, key: &[u8]) -> Option<SeriesPosition> {
+    pub(crate) fn find(&self, key: &[u8]) -> Option<SeriesPosition> {
         self.index.borrow().find(series_key::hash(key), key)
     }
 
     /// Returns the number of cached rows of a series, including duplicates.
-    pub fn row_count(&self, position: SeriesPosition) -> usize {
+    pub(crate) fn row_count(&self, position: SeriesPosition) -> usize {
         let sealed = self.sealed.as_ref().map_or(0, |cache| cache.borrow().row_count(position));
         sealed + self.hot.borrow().row_count(position)
     }
@@ -157,7 +161,7 @@ impl CacheView {
 
     /// Splits the rows of a series within `time` into spans that are small enough to read at once. Returns
     /// the first timestamp, last timestamp and timestamp count of each span.
-    pub async fn spans(
+    pub(crate) async fn spans(
         &self,
         position: SeriesPosition,
         time: TimeRange,
@@ -213,13 +217,18 @@ impl CacheView {
     }
 
     /// Applies [`Cache::first_rows_cutoff`] to both generations and returns the earlier result.
-    pub fn time_of_first(&self, position: SeriesPosition, time: TimeRange, rows: usize) -> Option<i64> {
+    pub(crate) fn time_of_first(
+        &self,
+        position: SeriesPosition,
+        time: TimeRange,
+        rows: usize,
+    ) -> Option<i64> {
         let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().first_rows_cutoff(position, time, rows);
         self.sealed.iter().chain([&self.hot]).filter_map(time_in).min()
     }
 
     /// Applies [`newest`] to both generations.
-    pub fn newest(
+    pub(crate) fn newest(
         &self,
         position: SeriesPosition,
         time: TimeRange,
@@ -234,7 +243,7 @@ impl CacheView {
     }
 
     /// Returns the sorted names and types of a measurement's fields that occur in cached rows.
-    pub fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
+    pub(crate) fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
         let (hot, sealed) = (self.hot.borrow(), self.sealed.as_ref().map(|cache| cache.borrow()));
         self.index.borrow().fields_of(measurement, |shape| {
             hot.shape_row_count(shape) + sealed.as_ref().map_or(0, |cache| cache.shape_row_count(shape)) > 0
@@ -242,7 +251,7 @@ impl CacheView {
     }
 
     /// Returns the distinct measurement names in the cache. Some may have no rows.
-    pub fn measurements(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn measurements(&self) -> Vec<Vec<u8>> {
         let index = self.index.borrow();
         let mut names: Vec<Vec<u8>> = index.shapes().iter().map(|shape| shape.measurement.clone()).collect();
         names.sort_unstable();

@@ -40,7 +40,7 @@ pub(crate) use self::directory::remove_directory;
 const MOVED_SERIES_MAX: u64 = 20_000;
 
 /// A shard owned by this core.
-pub struct Shard<D: Disk> {
+pub(crate) struct Shard<D: Disk> {
     pub(crate) id: ShardId,
     pub(crate) group: ShardGroupId,
     pub(crate) dir: String,
@@ -83,7 +83,7 @@ pub struct Shard<D: Disk> {
 }
 
 /// An immutable snapshot of a shard's files and tombstones. Cheap to clone.
-pub struct FileSet<D: Disk> {
+pub(crate) struct FileSet<D: Disk> {
     pub(crate) manifest: Rc<Manifest>,
     /// Oldest first, as in the manifest.
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
@@ -245,12 +245,12 @@ impl<D: Disk> Shard<D> {
         format!("{}.{name:016x}", self.path(0))
     }
 
-    pub fn reference(&self) -> ShardRef {
+    pub(crate) fn reference(&self) -> ShardRef {
         ShardRef { shard: self.id, group: self.group }
     }
 
     /// Returns a consistent view for a scan. See the module documentation for its guarantees.
-    pub async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
+    pub(crate) async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
         self.has_been_read.set(true);
         let set = self.file_set(disk, cache).await?;
         // Do not await between reading the files and the cache. A snapshot moves rows from one to the other

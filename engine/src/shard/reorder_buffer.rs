@@ -42,17 +42,17 @@ pub(super) struct ReorderBuffer {
 
 impl ReorderBuffer {
     /// Returns the total size of the buffered batches.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.batches.iter().map(|buffered| buffered.batch.as_bytes().len() as u64).sum()
     }
 
     /// Returns the maximum buffered timestamp, or `i64::MIN` if the buffer is empty.
-    pub fn time_max(&self) -> i64 {
+    pub(crate) fn time_max(&self) -> i64 {
         self.batches.iter().map(|buffered| buffered.batch.times().1).max().unwrap_or(i64::MIN)
     }
 
     /// Returns whether the batch may be acknowledged now and inserted into the cache later.
-    pub fn accepts(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
+    pub(crate) fn accepts(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
         if self.bypass_remaining > 0 {
             self.bypass_remaining -= 1;
             return false;
@@ -69,7 +69,7 @@ impl ReorderBuffer {
     }
 
     /// Adds an accepted batch. If the buffer then exceeds its capacity, removes and returns the first batch.
-    pub fn add(&mut self, resolved: ResolvedBatch) -> Option<ResolvedBatch> {
+    pub(crate) fn add(&mut self, resolved: ResolvedBatch) -> Option<ResolvedBatch> {
         let later = self.batches.iter().rev().take_while(|buffered| resolved.can_precede(buffered)).count();
         self.batches.insert(self.batches.len() - later, resolved);
         (self.batches.len() > BUFFERED_BATCHES_MAX).then(|| self.batches.remove(0))
@@ -81,7 +81,7 @@ impl ReorderBuffer {
     }
 
     /// Records a read. If the read forces a flush, the next batches bypass the buffer.
-    pub fn record_read(&mut self) {
+    pub(crate) fn record_read(&mut self) {
         if !self.batches.is_empty() {
             self.bypass_remaining = BYPASS_BATCHES;
         }
@@ -90,7 +90,7 @@ impl ReorderBuffer {
 
 impl ResolvedBatch {
     /// Returns the counts that inserting the whole batch will produce.
-    pub fn inserted(&self) -> InsertCounts {
+    pub(crate) fn inserted(&self) -> InsertCounts {
         self.positions.insert_counts(&self.batch)
     }
 

@@ -94,7 +94,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    pub async fn remove_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
+    pub(crate) async fn remove_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
         let shard = self.shard_for_files(shard)?;
         self.0.disk.remove_file(&shard.incoming_path(name)).await
     }

@@ -36,9 +36,9 @@ use crate::codec::{
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
 
 /// A block is split if its strings exceed this many bytes.
-pub const BLOCK_STRING_BYTES_MAX: usize = 256 << 10;
+pub(crate) const BLOCK_STRING_BYTES_MAX: usize = 256 << 10;
 /// Minimum rows for a block to store column statistics.
-pub const STATISTICS_ROWS_MIN: usize = 32;
+pub(crate) const STATISTICS_ROWS_MIN: usize = 32;
 
 /// Decoded rows of a block: strictly increasing timestamps, and one column for each requested field that the
 /// block contains.
@@ -90,7 +90,7 @@ pub struct GroupChunks {
 }
 
 impl BlockShape {
-    pub fn columns(&self) -> impl Iterator<Item = &ColumnShape> {
+    pub(crate) fn columns(&self) -> impl Iterator<Item = &ColumnShape> {
         self.groups.iter().flatten()
     }
 
@@ -128,7 +128,7 @@ impl BlockShape {
 
 /// A block's row count and time range, as stored in its index entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockExtent {
+pub(crate) struct BlockExtent {
     pub rows: usize,
     pub min_time: i64,
     pub max_time: i64,
@@ -136,7 +136,7 @@ pub struct BlockExtent {
 }
 
 /// Decodes a chunk table. Also returns the total length of the block's data.
-pub fn take_chunks(
+pub(crate) fn take_chunks(
     shape: &BlockShape,
     extent: BlockExtent,
     bytes: &mut &[u8],
@@ -175,7 +175,12 @@ pub fn take_chunks(
 }
 
 /// Appends a chunk table to `out`. Unless the block is inline, every non-empty chunk must have a checksum.
-pub fn put_chunks(groups: &[GroupChunks], extent: BlockExtent, hints: &[FloatHint], out: &mut Vec<u8>) {
+pub(crate) fn put_chunks(
+    groups: &[GroupChunks],
+    extent: BlockExtent,
+    hints: &[FloatHint],
+    out: &mut Vec<u8>,
+) {
     let put_chunk = |chunk: &Chunk, out: &mut Vec<u8>| {
         put_varint(out, chunk.length as u64);
         if !extent.is_inline && chunk.length > 0 {
@@ -206,7 +211,7 @@ pub fn put_chunks(groups: &[GroupChunks], extent: BlockExtent, hints: &[FloatHin
 
 /// Encodes rows of one series into a block. The writer reuses one encoder, and its buffers, for all blocks.
 #[derive(Debug, Default)]
-pub struct BlockEncoder {
+pub(crate) struct BlockEncoder {
     /// Indexed by field ID.
     pub hints: Vec<FloatHint>,
     pub temperature: Temperature,
@@ -219,13 +224,13 @@ pub struct BlockEncoder {
 }
 
 impl BlockEncoder {
-    pub fn new(temperature: Temperature) -> Self {
+    pub(crate) fn new(temperature: Temperature) -> Self {
         Self { temperature, ..Self::default() }
     }
 
     /// Encodes rows `from..to`, skipping rows that have no values. Returns the extent of the encoded rows, or
     /// `None` if there are none. The writer decides afterward whether to inline the block.
-    pub fn encode(
+    pub(crate) fn encode(
         &mut self,
         times: &[i64],
         columns: &[(FieldId, &Column)],
@@ -413,7 +418,7 @@ impl BlockEncoder {
     }
 
     /// Computes the checksums of all chunks. Only blocks that are not inline need them.
-    pub fn checksum(&mut self) {
+    pub(crate) fn checksum(&mut self) {
         let data = &self.data;
         let set =
             |chunk: &mut Chunk| chunk.crc = Some(checksum::compute(&data[chunk.at..chunk.at + chunk.length]));
@@ -457,14 +462,14 @@ fn gather(data: &ColumnData, bits: Option<&Bitmap>, from: usize, to: usize) -> C
 }
 
 /// Decodes the timestamps of a group.
-pub fn decode_times(group: &GroupChunks, bytes: &[u8]) -> Result<Vec<i64>, DecodeError> {
+pub(crate) fn decode_times(group: &GroupChunks, bytes: &[u8]) -> Result<Vec<i64>, DecodeError> {
     let mut times = Vec::with_capacity(group.rows);
     timestamp::decode(bytes, group.rows, group.min_time, group.max_time, &mut times)?;
     Ok(times)
 }
 
 /// Decodes only the non-null values of a column. `rows` is the row count of its group.
-pub fn decode_present(
+pub(crate) fn decode_present(
     column: &ColumnChunk,
     rows: usize,
     mut bytes: &[u8],
@@ -476,7 +481,7 @@ pub fn decode_present(
 }
 
 /// Decodes a column, including its nulls. `rows` is the row count of its group.
-pub fn decode_group_column(
+pub(crate) fn decode_group_column(
     column: &ColumnChunk,
     rows: usize,
     mut bytes: &[u8],

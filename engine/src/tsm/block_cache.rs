@@ -33,20 +33,20 @@ pub struct BlockBytes {
 
 impl BlockBytes {
     /// Wraps data that was read from disk. Its chunks are not verified yet.
-    pub fn unverified(bytes: &[u8]) -> Rc<Self> {
+    pub(crate) fn unverified(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(0) })
     }
 
     /// Wraps data that was just written and needs no verification.
-    pub fn verified(bytes: &[u8]) -> Rc<Self> {
+    pub(crate) fn verified(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(u64::MAX) })
     }
 
-    pub fn is_checked(&self, chunk: usize) -> bool {
+    pub(crate) fn is_checked(&self, chunk: usize) -> bool {
         chunk < 64 && self.checked.get() >> chunk & 1 == 1
     }
 
-    pub fn set_checked(&self, chunk: usize) {
+    pub(crate) fn set_checked(&self, chunk: usize) {
         if chunk < 64 {
             self.checked.set(self.checked.get() | 1 << chunk);
         }
@@ -107,11 +107,11 @@ impl BlockCache {
     }
 
     /// Returns the core's file descriptor cache.
-    pub fn open_files(&self) -> &Rc<OpenFiles> {
+    pub(crate) fn open_files(&self) -> &Rc<OpenFiles> {
         &self.open_files
     }
 
-    pub fn record_corruption(&self, path: &str) {
+    pub(crate) fn record_corruption(&self, path: &str) {
         let mut corrupt_files = self.corrupt_files.borrow_mut();
         if corrupt_files.len() < CORRUPT_FILES_MAX {
             corrupt_files.insert(path.to_owned());
@@ -119,18 +119,18 @@ impl BlockCache {
     }
 
     /// Returns the files in which corruption was detected since the last call.
-    pub fn take_corrupt_files(&self) -> BTreeSet<String> {
+    pub(crate) fn take_corrupt_files(&self) -> BTreeSet<String> {
         self.corrupt_files.take()
     }
 
     /// Allocates a cache file ID. IDs are never reused.
-    pub fn register_file(&self) -> u64 {
+    pub(crate) fn register_file(&self) -> u64 {
         self.next_file.replace(self.next_file.get() + 1)
     }
 
     /// Allocates a cache file ID for a file that is about to be written. The first reader to open `path`
     /// inherits the ID and its entries.
-    pub fn begin_file(&self, path: &str) -> u64 {
+    pub(crate) fn begin_file(&self, path: &str) -> u64 {
         self.evict_written(path);
         let file = self.register_file();
         self.written.borrow_mut().insert(path.to_owned(), file);
@@ -138,13 +138,13 @@ impl BlockCache {
     }
 
     /// Returns the cache file ID for a file that is being opened.
-    pub fn open_file(&self, path: &str) -> u64 {
+    pub(crate) fn open_file(&self, path: &str) -> u64 {
         let written = self.written.borrow_mut().remove(path);
         written.unwrap_or_else(|| self.register_file())
     }
 
     /// Evicts the entries of a file that was written but never opened.
-    pub fn evict_written(&self, path: &str) {
+    pub(crate) fn evict_written(&self, path: &str) {
         let written = self.written.borrow_mut().remove(path);
         if let Some(file) = written {
             self.evict_file(file);
@@ -152,7 +152,7 @@ impl BlockCache {
     }
 
     /// Inserts newly written data, unless the cache has reached the size limit for writes.
-    pub fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<CacheEntry>) {
+    pub(crate) fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<CacheEntry>) {
         let bytes_max = self.inner.borrow().bytes_max;
         if self.bytes() < WRITTEN_BYTES_MAX.min(bytes_max / 4)
             && let Some(value) = value()
@@ -161,7 +161,7 @@ impl BlockCache {
         }
     }
 
-    pub fn get(&self, file: u64, offset: u64) -> Option<CacheEntry> {
+    pub(crate) fn get(&self, file: u64, offset: u64) -> Option<CacheEntry> {
         let mut inner = self.inner.borrow_mut();
         let slot = inner.entries.get(&(file, offset)).copied();
         let found = slot.and_then(|at| inner.slots[at].as_mut());
@@ -174,7 +174,7 @@ impl BlockCache {
     }
 
     /// Returns whether the entry exists, without marking it as used.
-    pub fn contains(&self, file: u64, offset: u64) -> bool {
+    pub(crate) fn contains(&self, file: u64, offset: u64) -> bool {
         self.inner.borrow().entries.contains_key(&(file, offset))
     }
 
@@ -208,7 +208,7 @@ impl BlockCache {
     }
 
     /// Evicts all entries of a file.
-    pub fn evict_file(&self, file: u64) {
+    pub(crate) fn evict_file(&self, file: u64) {
         let mut inner = self.inner.borrow_mut();
         for at in 0..inner.slots.len() {
             if inner.slots[at].as_ref().is_some_and(|slot| slot.key.0 == file) {
@@ -218,12 +218,12 @@ impl BlockCache {
     }
 
     /// Returns the current size in bytes, which never exceeds the limit.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.inner.borrow().bytes
     }
 
     /// Returns the hit and miss counts since startup.
-    pub fn hits_and_misses(&self) -> (u64, u64) {
+    pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())
     }
 }

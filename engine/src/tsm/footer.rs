@@ -23,7 +23,7 @@ use crate::codec::varint::{take_bytes, take_u32, take_u64};
 use crate::model::Version;
 
 pub const FOOTER_BYTES: usize = 256;
-pub const MAGIC: &[u8; 8] = b"TideTSM1";
+pub(crate) const MAGIC: &[u8; 8] = b"TideTSM1";
 const FORMAT: u32 = 1;
 /// The format of files with version columns, which older releases would mistake for fields.
 const FORMAT_VERSIONS: u32 = 2;
@@ -31,7 +31,7 @@ const COLD: u32 = 1;
 
 /// A byte range of the file and its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Section {
+pub(crate) struct Section {
     pub offset: u64,
     pub length: u32,
     pub crc: u32,
@@ -60,14 +60,14 @@ pub struct FileMeta {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Footer {
+pub(crate) struct Footer {
     pub meta: FileMeta,
     pub top: Section,
     pub schema: Section,
 }
 
 impl Footer {
-    pub fn to_bytes(self) -> [u8; FOOTER_BYTES] {
+    pub(crate) fn to_bytes(self) -> [u8; FOOTER_BYTES] {
         let meta = &self.meta;
         let mut out = Vec::with_capacity(FOOTER_BYTES);
         out.extend_from_slice(MAGIC);
@@ -103,7 +103,7 @@ impl Footer {
     }
 
     /// Decodes and validates the footer of a file that is `length` bytes long.
-    pub fn from_bytes(bytes: &[u8], length: u64) -> Result<Self, DecodeError> {
+    pub(crate) fn from_bytes(bytes: &[u8], length: u64) -> Result<Self, DecodeError> {
         let (mut bytes, tail) =
             bytes.split_at_checked(FOOTER_BYTES - 4).ok_or(DecodeError("footer: truncated"))?;
         if bytes[..8] != MAGIC[..] {

@@ -42,7 +42,7 @@ use crate::limits::BLOCK_ROWS_MAX;
 use crate::model::TimeRange;
 
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
-pub const PAGE_BYTES: usize = 16 << 10;
+pub(crate) const PAGE_BYTES: usize = 16 << 10;
 const PAGE_HEADER_BYTES: usize = 32;
 const CONTINUES: u32 = 1;
 
@@ -51,7 +51,7 @@ const NEGATIVE_START: u8 = 2;
 
 /// Builds one index page.
 #[derive(Debug, Default)]
-pub struct PageBuilder {
+pub(crate) struct PageBuilder {
     /// Entries of finished series, without the header.
     entries: Vec<u8>,
     series: u32,
@@ -76,7 +76,7 @@ pub struct PageBuilder {
 impl PageBuilder {
     /// Starts a page whose block data begins at file offset `data_base` and whose first series has position
     /// `first_position`.
-    pub fn start(&mut self, data_base: u64, first_position: u32, continues: bool) {
+    pub(crate) fn start(&mut self, data_base: u64, first_position: u32, continues: bool) {
         self.entries.clear();
         self.shapes.clear();
         self.series = 0;
@@ -92,17 +92,17 @@ impl PageBuilder {
         (self.min_time, self.max_time) = (i64::MAX, i64::MIN);
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.block_count == 0
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.entries.len() + self.blocks.len() >= PAGE_BYTES
     }
 
     /// Adds a block to the current series. Inline `data` is copied into the page. Otherwise the data must be
     /// at file offset `offset`.
-    pub fn add_block(
+    pub(crate) fn add_block(
         &mut self,
         shape: &BlockShape,
         extent: BlockExtent,
@@ -140,7 +140,7 @@ impl PageBuilder {
     }
 
     /// Finishes the current series. Does nothing if it has no blocks in this page.
-    pub fn end_series(&mut self, key: &[u8]) {
+    pub(crate) fn end_series(&mut self, key: &[u8]) {
         if self.block_count == 0 {
             return;
         }
@@ -166,7 +166,7 @@ impl PageBuilder {
 
     /// Returns the uncompressed page and its top-level entry. The caller fills in the offset, lengths and
     /// checksum.
-    pub fn finish(&mut self) -> (Vec<u8>, TopEntry) {
+    pub(crate) fn finish(&mut self) -> (Vec<u8>, TopEntry) {
         debug_assert!(self.block_count == 0, "BUG: page finished in the middle of a series");
         let mut out = Vec::with_capacity(PAGE_HEADER_BYTES + self.entries.len() + 64);
         out.extend_from_slice(&self.base_time.unwrap_or(0).to_le_bytes());
@@ -220,7 +220,7 @@ pub struct TopEntry {
 
 impl TopEntry {
     /// Returns the memory usage in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.key.capacity()
     }
 }
@@ -296,7 +296,7 @@ impl TopLevel {
 
     /// Returns the page at which to start scanning for the first series whose key is at least `key`. That
     /// series starts in this page or the next.
-    pub fn page_for(&self, key: &[u8]) -> usize {
+    pub(crate) fn page_for(&self, key: &[u8]) -> usize {
         let mut at = self.pages.partition_point(|page| page.key.as_slice() <= key);
         // Skip back over continuation pages of this key to the page in which the series starts.
         while at > 0 && self.pages[at - 1].key == key && self.pages[at - 1].continues {
@@ -306,7 +306,7 @@ impl TopLevel {
     }
 
     /// Returns the page in which the series at `position` starts.
-    pub fn page_at(&self, position: u32) -> Option<usize> {
+    pub(crate) fn page_at(&self, position: u32) -> Option<usize> {
         let mut at = self.pages.partition_point(|page| page.first_position <= position);
         while at > 0 && self.pages[at - 1].continues && self.pages[at - 1].first_position == position {
             at -= 1;
@@ -317,14 +317,14 @@ impl TopLevel {
     }
 
     /// Returns the memory usage in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.pages.iter().map(TopEntry::memory_bytes).sum()
     }
 }
 
 /// Compresses a page if that saves more than an eighth. Returns the bytes to write and the decompressed
 /// length, which is 0 if the page was not compressed.
-pub fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
+pub(crate) fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
     let compressed = lz4_flex::block::compress(&bytes);
     if compressed.len() < bytes.len() - bytes.len() / 8 {
         (compressed, bytes.len() as u32)
@@ -334,7 +334,7 @@ pub fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
 }
 
 /// Reverses [`compress_page`].
-pub fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, DecodeError> {
+pub(crate) fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, DecodeError> {
     const BAD: DecodeError = DecodeError("index page: decompression failed");
     if raw_length == 0 {
         return Ok(bytes);
@@ -362,7 +362,7 @@ pub struct IndexPage {
 }
 
 impl IndexPage {
-    pub fn new(bytes: Vec<u8>, offset: u64) -> Result<Self, DecodeError> {
+    pub(crate) fn new(bytes: Vec<u8>, offset: u64) -> Result<Self, DecodeError> {
         let mut rest = bytes.as_slice();
         let base_time = take_u64(&mut rest)? as i64;
         let data_base = take_u64(&mut rest)?;
@@ -390,30 +390,34 @@ impl IndexPage {
         })
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let shapes: usize =
             self.shapes.iter().flat_map(|shape| &shape.groups).map(|group| group.len() * 8 + 24).sum();
         self.bytes.len() + shapes + size_of::<Self>()
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
-    pub fn has_external_data(&self) -> bool {
+    pub(crate) fn has_external_data(&self) -> bool {
         self.data_base < self.offset
     }
 
     /// Returns the offset of the first series within the page.
-    pub fn series_start(&self) -> usize {
+    pub(crate) fn series_start(&self) -> usize {
         self.entries.start
     }
 
     /// Returns the offset just past the last series.
-    pub fn series_end(&self) -> usize {
+    pub(crate) fn series_end(&self) -> usize {
         self.entries.end
     }
 
     /// Decodes the series at offset `at`, replacing the previous key in `key` with its key. Returns the byte
     /// range of its block entries and the offset of the next series, or `None` at the end of the page.
-    pub fn step(&self, at: usize, key: &mut Vec<u8>) -> Result<Option<(Range<usize>, usize)>, DecodeError> {
+    pub(crate) fn step(
+        &self,
+        at: usize,
+        key: &mut Vec<u8>,
+    ) -> Result<Option<(Range<usize>, usize)>, DecodeError> {
         if at >= self.entries.end {
             return Ok(None);
         }
@@ -425,7 +429,7 @@ impl IndexPage {
     }
 
     /// Appends a series' block entries to `out`, given the range that [`Self::decode_series`] returned.
-    pub fn blocks(
+    pub(crate) fn blocks(
         self: &Rc<Self>,
         entries: Range<usize>,
         out: &mut Vec<BlockEntry>,
@@ -434,7 +438,7 @@ impl IndexPage {
     }
 
     /// Returns the fewest trailing blocks of a series that overlap `time` and total at least `rows` rows.
-    pub fn newest_blocks(
+    pub(crate) fn newest_blocks(
         self: &Rc<Self>,
         entries: Range<usize>,
         time: TimeRange,
@@ -513,7 +517,7 @@ impl IndexPage {
 }
 
 /// The result of [`IndexPage::newest_blocks`].
-pub struct NewestBlocks {
+pub(crate) struct NewestBlocks {
     /// In time order.
     pub blocks: Vec<BlockEntry>,
     /// A time range that covers the older matching blocks, if any were omitted.
@@ -557,17 +561,17 @@ impl Deref for BlockEntry {
 
 impl BlockInfo {
     /// Returns whether the block's time range overlaps `range`.
-    pub fn overlaps(&self, range: &TimeRange) -> bool {
+    pub(crate) fn overlaps(&self, range: &TimeRange) -> bool {
         self.min_time < range.end && self.max_time >= range.start
     }
 }
 
 impl BlockEntry {
-    pub fn shape(&self) -> &BlockShape {
+    pub(crate) fn shape(&self) -> &BlockShape {
         &self.page.shapes[self.shape as usize]
     }
 
-    pub fn extent(&self) -> BlockExtent {
+    pub(crate) fn extent(&self) -> BlockExtent {
         BlockExtent {
             rows: self.rows as usize,
             min_time: self.min_time,
@@ -588,7 +592,7 @@ impl BlockEntry {
     }
 
     /// Decodes the chunk table. Also returns the data if the block is inline.
-    pub fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
+    pub(crate) fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
         let mut bytes = self.table_bytes();
         let (groups, length) = take_chunks(self.shape(), self.extent(), &mut bytes)?;
         let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };

@@ -13,14 +13,14 @@ use crate::model::Column;
 
 /// An inline block with one group, no nulls and no statistics.
 #[derive(Debug, Clone, Copy)]
-pub struct PlainBlock<'a> {
+pub(crate) struct PlainBlock<'a> {
     pub columns: &'a [ColumnShape],
     entry: &'a BlockEntry,
 }
 
 impl BlockEntry {
     /// Returns the block as a [`PlainBlock`] if it qualifies.
-    pub fn plain(&self) -> Option<PlainBlock<'_>> {
+    pub(crate) fn plain(&self) -> Option<PlainBlock<'_>> {
         let [columns] = self.shape().groups.as_slice() else { return None };
         let is_plain = self.is_inline
             && (self.rows as usize) < STATISTICS_ROWS_MIN
@@ -32,7 +32,7 @@ impl BlockEntry {
 impl PlainBlock<'_> {
     /// Appends the block's rows to `times` and `columns`, which must match [`Self::columns`] in order and
     /// type.
-    pub fn append_to<'c>(
+    pub(crate) fn append_to<'c>(
         &self,
         times: &mut Vec<i64>,
         columns: impl Iterator<Item = &'c mut Column>,

@@ -15,7 +15,7 @@ const CACHED_SETS_MAX: usize = 16;
 
 /// A fingerprint of one measurement's series, which are contiguous in the file.
 #[derive(Debug, Clone, Copy)]
-pub struct KeySet {
+pub(crate) struct KeySet {
     digest: [u64; 2],
     /// Position of the first series.
     pub first: u32,
@@ -24,13 +24,13 @@ pub struct KeySet {
 
 impl KeySet {
     /// Returns whether both sets have the same series in the same order.
-    pub fn equals(&self, other: &Self) -> bool {
+    pub(crate) fn equals(&self, other: &Self) -> bool {
         self.count == other.count && self.digest == other.digest
     }
 }
 
 /// Builds a [`KeySet`] from all series of a measurement, in order.
-pub struct KeySetBuilder {
+pub(crate) struct KeySetBuilder {
     hashers: [DefaultHasher; 2],
     first: u32,
     count: u32,
@@ -44,7 +44,7 @@ impl Default for KeySetBuilder {
 }
 
 impl KeySetBuilder {
-    pub fn add(&mut self, position: u32, key: &[u8]) {
+    pub(crate) fn add(&mut self, position: u32, key: &[u8]) {
         if self.count == 0 {
             self.first = position;
         }
@@ -55,7 +55,7 @@ impl KeySetBuilder {
 
     /// Returns `None` if there are no series or they are not contiguous. For example, `m!` sorts between `m`
     /// and `m,a=1`.
-    pub fn finish(self) -> Option<KeySet> {
+    pub(crate) fn finish(self) -> Option<KeySet> {
         let Self { hashers, first, count, has_gap } = self;
         (count > 0 && !has_gap).then(|| KeySet {
             digest: hashers.map(|hasher| hasher.finish()),
@@ -70,11 +70,11 @@ impl KeySetBuilder {
 pub(super) struct KeySets(RefCell<Vec<(Vec<u8>, KeySet)>>);
 
 impl KeySets {
-    pub fn get(&self, measurement: &[u8]) -> Option<KeySet> {
+    pub(crate) fn get(&self, measurement: &[u8]) -> Option<KeySet> {
         self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, set)| *set)
     }
 
-    pub fn insert(&self, measurement: &[u8], set: KeySet) {
+    pub(crate) fn insert(&self, measurement: &[u8], set: KeySet) {
         let mut sets = self.0.borrow_mut();
         if sets.len() < CACHED_SETS_MAX && !sets.iter().any(|(name, _)| name == measurement) {
             sets.push((measurement.to_vec(), set));

@@ -49,36 +49,37 @@
 //! [`Error::Corrupted`](crate::Error::Corrupted), with the file, offset and a description.
 
 pub mod block;
-pub mod block_cache;
+pub(crate) mod block_cache;
 pub mod footer;
-pub mod index;
-pub mod inline_block;
+pub(crate) mod index;
+pub(crate) mod inline_block;
 mod key_compression;
-pub mod key_set;
+pub(crate) mod key_set;
 mod open_file;
 mod reader;
-pub mod schema;
-pub mod scrub;
-pub mod statistics;
-pub mod tag_key;
+pub(crate) mod schema;
+pub(crate) mod scrub;
+pub(crate) mod statistics;
+pub(crate) mod tag_key;
 mod tag_page;
 mod tag_reuse;
-pub mod tags;
-pub mod writer;
+pub(crate) mod tags;
+pub(crate) mod writer;
 
 #[cfg(test)]
 mod tests;
 
-pub use crate::limits::BLOCK_ROWS_MAX;
+pub(crate) use crate::limits::BLOCK_ROWS_MAX;
 pub use block::BlockRows;
 pub use block_cache::BlockCache;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
-pub use key_set::{KeySet, KeySetBuilder};
+pub(crate) use key_set::{KeySet, KeySetBuilder};
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };
 pub use schema::{FieldId, Schema};
 pub use scrub::Scrub;
-pub use statistics::{Aggregates, Statistics, sum_of_floats};
-pub use writer::{TEMPORARY_SUFFIX, TsmWriter};
+pub use statistics::{Aggregates, Statistics};
+pub(crate) use writer::TEMPORARY_SUFFIX;
+pub use writer::TsmWriter;

@@ -10,7 +10,7 @@ use crate::error::Result;
 
 /// A core's currently open files.
 #[derive(Default)]
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     /// `None` means unlimited.
     max: Cell<Option<usize>>,
     /// The eviction queue, oldest first. A file that was read since the last sweep moves to the back.
@@ -56,12 +56,12 @@ impl std::fmt::Debug for OpenFiles {
 
 impl OpenFiles {
     /// Sets the limit on open files. Files with a read in progress may exceed it.
-    pub fn set_max(&self, max: usize) {
+    pub(crate) fn set_max(&self, max: usize) {
         self.max.set(Some(max.max(1)));
     }
 
     /// Returns the number of open files, including dropped ones that are still in the queue.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.open.borrow().len()
     }
 
@@ -83,7 +83,7 @@ impl OpenFiles {
 }
 
 impl<D: Disk> OpenFile<D> {
-    pub async fn open(disk: &D, path: &str, files: &Rc<OpenFiles>) -> Result<Self> {
+    pub(crate) async fn open(disk: &D, path: &str, files: &Rc<OpenFiles>) -> Result<Self> {
         let handle = Handle { file: RefCell::default(), is_used: Cell::new(true) };
         let file =
             Self { disk: disk.clone(), path: path.to_owned(), files: files.clone(), handle: Rc::new(handle) };
@@ -111,18 +111,18 @@ impl<D: Disk> OpenFile<D> {
     }
 
     /// Closes the descriptor, unless a read is using it.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         if let Some(file) = self.handle.file.take().and_then(Rc::into_inner) {
             // Nothing was written to it, so an error loses nothing.
             let _ = file.close().await;
         }
     }
 
-    pub async fn length(&self) -> Result<u64> {
+    pub(crate) async fn length(&self) -> Result<u64> {
         self.file().await?.length().await
     }
 
-    pub async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
+    pub(crate) async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         self.file().await?.read_at(offset, length).await
     }
 }

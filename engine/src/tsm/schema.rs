@@ -73,13 +73,13 @@ impl PartialEq for ByMeasurement {
 
 impl Schema {
     /// Creates a schema with the same measurements, tag keys and IDs as `other`, but no fields or tag pages.
-    pub fn with_measurements_of(other: &Self) -> Self {
+    pub(crate) fn with_measurements_of(other: &Self) -> Self {
         let (measurements, by_name) = (other.measurements.clone(), other.by_name.clone());
         Self { measurements, by_name, ..Self::default() }
     }
 
     /// Returns the ID of a measurement, adding it if it is new.
-    pub fn add_measurement(&mut self, name: &[u8]) -> u32 {
+    pub(crate) fn add_measurement(&mut self, name: &[u8]) -> u32 {
         if let Some(&id) = self.by_name.get(name) {
             return id;
         }
@@ -89,12 +89,12 @@ impl Schema {
         id
     }
 
-    pub fn measurement(&self, name: &[u8]) -> Option<u32> {
+    pub(crate) fn measurement(&self, name: &[u8]) -> Option<u32> {
         self.by_name.get(name).copied()
     }
 
     /// Returns whether the schema contains the measurement and tag key that `key` refers to.
-    pub fn contains(&self, key: &TagKey<'_>) -> bool {
+    pub(crate) fn contains(&self, key: &TagKey<'_>) -> bool {
         let entry = self.measurements.get(key.measurement as usize);
         entry.is_some_and(|entry| key.tag_key.is_none_or(|at| usize::from(at) < entry.tag_keys.len()))
     }
@@ -114,7 +114,7 @@ impl Schema {
     }
 
     /// Returns a measurement's fields like [`Self::fields_of`], but includes the version columns.
-    pub fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
+    pub(crate) fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let Some(id) = self.measurement(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
         let all = self.by_measurement.0.get_or_init(|| {
@@ -135,7 +135,7 @@ impl Schema {
     }
 
     /// Returns whether the file has any version column.
-    pub fn has_versions(&self) -> bool {
+    pub(crate) fn has_versions(&self) -> bool {
         self.fields.iter().any(|field| is_version(&field.name))
     }
 

@@ -40,12 +40,12 @@ const FLOAT_NONE: u8 = 254;
 
 /// Sums floats in the same order as a scan does, so that stored and computed sums are bit-identical.
 #[inline]
-pub fn sum_of_floats(values: &[f64]) -> f64 {
+pub(crate) fn sum_of_floats(values: &[f64]) -> f64 {
     kernel::sum_floats(values, None, 0..values.len()).unwrap_or(0.0)
 }
 
 /// Computes the statistics of non-null values. Returns `None` for strings, empty input, or input with NaN.
-pub fn compute_statistics(values: Values<'_>) -> Option<Statistics> {
+pub(crate) fn compute_statistics(values: Values<'_>) -> Option<Statistics> {
     match values {
         Values::Float(values) => {
             let (&first, &last) = (values.first()?, values.last()?);

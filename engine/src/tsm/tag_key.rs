@@ -3,11 +3,11 @@
 use crate::codec::DecodeError;
 
 /// Length of the key prefix that precedes the tag value.
-pub const KEY_PREFIX_BYTES: usize = 6;
+pub(crate) const KEY_PREFIX_BYTES: usize = 6;
 
 /// Returns the key prefix for a tag key. If `tag_key` is `None`, returns the key that lists all series of the
 /// measurement.
-pub fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYTES] {
+pub(crate) fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYTES] {
     let mut key = [0; KEY_PREFIX_BYTES];
     key[..4].copy_from_slice(&measurement.to_be_bytes());
     key[4..].copy_from_slice(&tag_key.map_or(0, |tag_key| tag_key + 1).to_be_bytes());
@@ -16,14 +16,14 @@ pub fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYT
 
 /// A parsed tag page key. `tag_key` has the same meaning as in [`key_prefix`].
 #[derive(Debug, Clone, Copy)]
-pub struct TagKey<'a> {
+pub(crate) struct TagKey<'a> {
     pub measurement: u32,
     pub tag_key: Option<u16>,
     pub value: &'a [u8],
 }
 
 impl<'a> TagKey<'a> {
-    pub fn parse(key: &'a [u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn parse(key: &'a [u8]) -> Result<Self, DecodeError> {
         let (prefix, value) =
             key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page: key is too short"))?;
         let [a, b, c, d, tag_key @ ..] = *prefix;

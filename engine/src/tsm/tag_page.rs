@@ -39,17 +39,17 @@ struct RestartPoint {
 }
 
 impl TagPage {
-    pub fn new(bytes: Vec<u8>) -> Self {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
         Self { bytes: bytes.into(), restarts: OnceCell::new() }
     }
 
     /// Returns an upper bound on memory usage, including the restart points.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes.len() + self.bytes.len() / RESTARTS_SIZE_DIVISOR
     }
 
     /// Returns the encoded posting list for a key, or `None` if the page does not contain the key.
-    pub fn find(&self, target: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
+    pub(crate) fn find(&self, target: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
         let restarts = match self.restarts.get() {
             Some(restarts) => restarts,
             None => {
@@ -134,7 +134,7 @@ fn find_after<'a>(
 }
 
 /// Calls `visit` with each key and encoded posting list in a page, until it returns false.
-pub fn visit_page(
+pub(crate) fn visit_page(
     mut bytes: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, DecodeError>,
 ) -> Result<(), DecodeError> {
@@ -150,7 +150,7 @@ pub fn visit_page(
 
 /// Decodes the entry at the front of `bytes`, replacing the previous key in `key`. Returns the encoded
 /// posting list.
-pub fn take_entry<'a>(bytes: &mut &'a [u8], key: &mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
+pub(crate) fn take_entry<'a>(bytes: &mut &'a [u8], key: &mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
     take_key(bytes, key)?;
     let length = take_length(bytes)?;
     take_bytes(bytes, length)

@@ -25,23 +25,28 @@ pub(super) struct ReusableTagPages<D: Disk> {
 const POSTING_COST_NS: u64 = 40;
 
 impl<D: Disk> ReusableTagPages<D> {
-    pub async fn new(reader: &TsmReader<D>) -> Result<Self> {
+    pub(crate) async fn new(reader: &TsmReader<D>) -> Result<Self> {
         Ok(Self { schema: reader.schema().await?, reader: reader.clone() })
     }
 
     /// Returns the number of series in the input file.
-    pub fn series_count(&self) -> u32 {
+    pub(crate) fn series_count(&self) -> u32 {
         self.reader.meta().series
     }
 
     /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Bypasses the block
     /// cache.
-    pub async fn read_pages(&self, at: usize) -> Result<Vec<Vec<u8>>> {
+    pub(crate) async fn read_pages(&self, at: usize) -> Result<Vec<Vec<u8>>> {
         self.reader.read_tag_pages(&self.schema, at).await
     }
 
     /// Adds the postings of the series at positions below `end` to `tags`.
-    pub async fn load_postings(&self, end: u32, tags: &mut TagBuilder, pace: &YieldBudget) -> Result<()> {
+    pub(crate) async fn load_postings(
+        &self,
+        end: u32,
+        tags: &mut TagBuilder,
+        pace: &YieldBudget,
+    ) -> Result<()> {
         if end == 0 {
             return Ok(());
         }

@@ -26,7 +26,7 @@ use crate::postings;
 /// cardinality. While a tag key's values ascend, they are encoded immediately, at about ten bytes each. After
 /// the first out-of-order value, that tag key switches to a hash table.
 #[derive(Default)]
-pub struct TagBuilder {
+pub(crate) struct TagBuilder {
     /// Indexed by measurement and then by tag key plus 1. Index 0 lists all series of the measurement.
     columns: Vec<Vec<ValuePostings>>,
     hasher: hashbrown::DefaultHashBuilder,
@@ -203,7 +203,7 @@ impl HashedPostings {
 impl TagBuilder {
     /// Records that the series at `position` has this tag value. Positions must not decrease.
     #[inline]
-    pub fn add(&mut self, measurement: u32, tag_key: Option<u16>, value: &[u8], position: u32) {
+    pub(crate) fn add(&mut self, measurement: u32, tag_key: Option<u16>, value: &[u8], position: u32) {
         let column = tag_key.map_or(0, |tag_key| usize::from(tag_key) + 1);
         if self.columns.len() <= measurement as usize {
             self.columns.resize_with(measurement as usize + 1, Vec::new);
@@ -228,13 +228,13 @@ impl TagBuilder {
     }
 
     /// Returns the approximate memory usage in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
     /// checksum.
-    pub fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
+    pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
         let mut entries = Entries { columns: Columns::new(self.columns), ..Entries::default() };
         let mut more = entries.next();
         std::iter::from_fn(move || {

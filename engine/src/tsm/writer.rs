@@ -29,7 +29,7 @@ use crate::model::{Column, ColumnData, FieldType, Version, series_key};
 use crate::task::YieldBudget;
 
 /// The suffix of a file that is still being written. Such files are removed at startup.
-pub const TEMPORARY_SUFFIX: &str = ".tmp";
+pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
 /// budget.
@@ -158,7 +158,7 @@ impl<D: Disk> TsmWriter<D> {
 
     /// Adds the written data to `cache` for the first reader of the finished file. Must be called before
     /// anything is written.
-    pub fn with_cache(mut self, cache: &Rc<BlockCache>) -> Self {
+    pub(crate) fn with_cache(mut self, cache: &Rc<BlockCache>) -> Self {
         let file = cache.begin_file(&self.path);
         self.write_through =
             Some(WriteThrough { cache: cache.clone(), file, path: self.path.clone(), is_finished: false });
@@ -170,7 +170,7 @@ impl<D: Disk> TsmWriter<D> {
     ///
     /// The caller must then write every series of that file, passing its position to
     /// [`Self::begin_series_at`].
-    pub async fn reuse_tags_from(mut self, reader: &TsmReader<D>) -> Result<Self> {
+    pub(crate) async fn reuse_tags_from(mut self, reader: &TsmReader<D>) -> Result<Self> {
         let tag_source = ReusableTagPages::new(reader).await?;
         self.schema = Schema::with_measurements_of(&tag_source.schema);
         self.tag_source = Some(tag_source);
@@ -179,7 +179,7 @@ impl<D: Disk> TsmWriter<D> {
 
     /// Starts a series like [`Self::begin_series`]. `position` is its position in the tag source, if it
     /// occurs there.
-    pub fn begin_series_at(&mut self, key: &[u8], position: Option<u32>) -> Result<()> {
+    pub(crate) fn begin_series_at(&mut self, key: &[u8], position: Option<u32>) -> Result<()> {
         self.begin_series(key)?;
         self.source_position = position;
         Ok(())
@@ -278,14 +278,14 @@ impl<D: Disk> TsmWriter<D> {
     }
 
     /// Copies a block from another file to the current series. The block is verified but not decoded.
-    pub async fn copy_block(&mut self, source: &TsmReader<D>, block: &BlockEntry) -> Result<()> {
+    pub(crate) async fn copy_block(&mut self, source: &TsmReader<D>, block: &BlockEntry) -> Result<()> {
         let data = source.read_block_bytes(block).await?;
         self.copy_block_bytes(source, block, data).await
     }
 
     /// Copies a block like [`Self::copy_block`], using data from [`TsmReader::read_block_bytes`] or
     /// [`TsmReader::read_run_bytes`].
-    pub async fn copy_block_bytes(
+    pub(crate) async fn copy_block_bytes(
         &mut self,
         source: &TsmReader<D>,
         block: &BlockEntry,
@@ -484,18 +484,18 @@ impl<D: Disk> TsmWriter<D> {
 
     /// Cancels the write and removes the temporary file. If removal fails, the file is left for the next
     /// startup, so that the caller can report its original error.
-    pub async fn abandon(self) -> Result<()> {
+    pub(crate) async fn abandon(self) -> Result<()> {
         self.file.close().await?;
         ignore_failed_removal(self.disk.remove_file(&temporary_path(&self.path)).await)
     }
 
     /// Returns the current file size, including buffered bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.offset()
     }
 
     /// Returns the number of series with rows written so far.
-    pub fn series_count(&self) -> u32 {
+    pub(crate) fn series_count(&self) -> u32 {
         self.meta.series
     }
 

@@ -11,7 +11,7 @@
 use crate::journal::Record;
 use crate::model::{ShardGroupId, ShardId};
 
-pub const ENTRY_HEADER_BYTES: usize = 24;
+pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
 const WRITE: u8 = 1;
 const DELETE: u8 = 2;
@@ -47,7 +47,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    pub fn group(&self) -> ShardGroupId {
+    pub(crate) fn group(&self) -> ShardGroupId {
         match self {
             Self::Write { group, .. } | Self::Delete { group, .. } | Self::ShardDropped { group, .. } => {
                 *group

@@ -28,7 +28,7 @@ use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 
-pub use entry::{ENTRY_HEADER_BYTES, Entry, decode_entries, encode_record};
+pub use entry::{Entry, decode_entries, encode_record};
 pub use replay::{ReplayedGroup, WalReplay};
 
 /// The layout and size limit of a WAL.
@@ -98,7 +98,7 @@ impl<D: Disk> Wal<D> {
 
     /// Records that about `bytes` of entries will be appended next. After the first call, segments are
     /// preallocated only while the write rate is high.
-    pub fn expect_append(&self, bytes: u64, now_ns: u64) {
+    pub(crate) fn expect_append(&self, bytes: u64, now_ns: u64) {
         let mut rate = self.rate.get();
         let recent_bytes = rate.add(bytes.next_multiple_of(BLOCK_BYTES as u64), now_ns);
         self.rate.set(rate);
@@ -139,7 +139,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns whether a group commit of `bytes` fits within the size limit.
-    pub fn has_capacity(&self, bytes: u64) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: u64) -> bool {
         self.journal.live_bytes() + bytes <= self.options.live_bytes_max
     }
 
@@ -150,49 +150,49 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Records that the shard was removed from this core, so none of its entries needs replay.
-    pub fn forget_shard(&self, shard: ShardId) {
+    pub(crate) fn forget_shard(&self, shard: ShardId) {
         self.mark_snapshotted(shard, u64::MAX);
     }
 
     /// Retains records from sequence `from` onward even if they are snapshotted, unless the WAL is more than
     /// half full.
-    pub fn retain_from(&self, from: u64) {
+    pub(crate) fn retain_from(&self, from: u64) {
         if self.retained_from.replace(from) < from {
             self.maintenance_needed.raise();
         }
     }
 
     /// Returns the shard's lowest sequence that would need replay.
-    pub fn low_watermark(&self, shard: ShardId) -> Option<u64> {
+    pub(crate) fn low_watermark(&self, shard: ShardId) -> Option<u64> {
         self.watermarks.borrow().low_watermark(shard)
     }
 
     /// Returns the shard that pins the oldest segment, and its lowest unsnapshotted sequence.
-    pub fn oldest_unsnapshotted(&self) -> Option<(ShardId, u64)> {
+    pub(crate) fn oldest_unsnapshotted(&self) -> Option<(ShardId, u64)> {
         self.watermarks.borrow().lowest()
     }
 
     /// Returns the highest sequence assigned so far.
-    pub fn last_sequence(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.journal.next_sequence() - 1
     }
 
     /// Returns the size of the records that would need replay, plus those that share a segment with them.
-    pub fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.journal.live_bytes()
     }
 
-    pub fn live_bytes_max(&self) -> u64 {
+    pub(crate) fn live_bytes_max(&self) -> u64 {
         self.options.live_bytes_max
     }
 
     /// Returns the error that writes fail with, if the WAL is closed or read-only.
-    pub fn write_error(&self) -> Option<Error> {
+    pub(crate) fn write_error(&self) -> Option<Error> {
         self.journal.write_error()
     }
 
     /// Returns [`Error::DiskFull`] if appends are out of disk space; see [`Journal::check_space_for_append`].
-    pub async fn check_free_space(&self) -> Result<()> {
+    pub(crate) async fn check_free_space(&self) -> Result<()> {
         self.journal.check_space_for_append().await
     }
 
@@ -208,7 +208,7 @@ impl<D: Disk> Wal<D> {
     /// Releases segments and zeroes spares until [`Wal::close`] is called. Run this as a separate task so
     /// that appends never wait for it. Errors are passed to `on_error`, and the work is retried in the next
     /// round.
-    pub async fn maintenance_loop(&self, on_error: impl Fn(Error)) {
+    pub(crate) async fn maintenance_loop(&self, on_error: impl Fn(Error)) {
         loop {
             let seen = self.maintenance_needed.count();
             if self.is_closed.get() {
@@ -222,7 +222,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Makes [`Wal::maintenance_loop`] run another round.
-    pub fn request_maintenance(&self) {
+    pub(crate) fn request_maintenance(&self) {
         self.maintenance_needed.raise();
     }
 
@@ -239,7 +239,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns whether [`Wal::reclaim_space`] would free space: no entry is needed, and the files are not
     /// empty.
-    pub fn can_reclaim_space(&self) -> bool {
+    pub(crate) fn can_reclaim_space(&self) -> bool {
         let is_needed =
             self.oldest_unsnapshotted().is_some() || self.retained_from.get() < self.journal.next_sequence();
         !is_needed && self.journal.write_error().is_none() && !self.journal.uses_no_space()
@@ -247,7 +247,7 @@ impl<D: Disk> Wal<D> {
 
     /// Frees the disk space of an idle WAL. One empty file remains, whose name preserves the sequence, and
     /// the next append creates a new segment. Concurrent appends are safe and their records are retained.
-    pub async fn reclaim_space(&self) -> Result<()> {
+    pub(crate) async fn reclaim_space(&self) -> Result<()> {
         self.rate.take();
         self.journal.roll_to_empty().await?;
         self.journal.release(self.first_needed_sequence()).await?;
@@ -255,7 +255,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Closes the WAL. If no entry needs replay, the WAL is left empty.
-    pub async fn close(&self) -> Result<()> {
+    pub(crate) async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
         self.maintenance_needed.raise();
         if self.can_reclaim_space() {

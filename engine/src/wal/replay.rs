@@ -38,7 +38,7 @@ impl<D: Disk> WalReplay<D> {
     }
 
     /// Restricts replay to the segments that contain `sequences`. Must be called before [`WalReplay::next`].
-    pub fn restrict_to(&mut self, sequences: RangeInclusive<u64>) {
+    pub(crate) fn restrict_to(&mut self, sequences: RangeInclusive<u64>) {
         self.journal.restrict_to(sequences);
     }
 
@@ -64,16 +64,16 @@ impl<D: Disk> WalReplay<D> {
     }
 
     /// Like [`Wal::mark_snapshotted`], for use during replay.
-    pub fn mark_snapshotted(&mut self, shard: ShardId, through: u64) {
+    pub(crate) fn mark_snapshotted(&mut self, shard: ShardId, through: u64) {
         self.watermarks.mark_snapshotted(shard, through);
     }
 
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         self.journal.progress()
     }
 
     /// Returns the number of entries replayed so far.
-    pub fn entries(&self) -> u64 {
+    pub(crate) fn entries(&self) -> u64 {
         self.entries
     }
 
@@ -96,7 +96,7 @@ impl<D: Disk> WalReplay<D> {
 
     /// Empties the WAL of a core that no longer exists, once all its entries are stored elsewhere. The
     /// sequence is preserved in case the core returns.
-    pub async fn retire(self, highest_used: u64) -> Result<()> {
+    pub(crate) async fn retire(self, highest_used: u64) -> Result<()> {
         let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(highest_used).await?;
         journal.roll().await?;
         // The next startup skips any remaining entries, because the manifests cover them.

@@ -352,7 +352,7 @@ fn unknown_entry_kind_fails_replay() {
     block_on(async {
         let (journal, _) =
             Journal::open(disk.clone(), &dir(1), options().journal, |_, _| Ok(())).await.unwrap();
-        journal.append(&[200; ENTRY_HEADER_BYTES]).await.unwrap();
+        journal.append(&[200; entry::ENTRY_HEADER_BYTES]).await.unwrap();
         let error = open(&disk).await.err();
         assert!(matches!(error, Some(Error::Corrupted { .. })), "{error:?}");
     });

@@ -96,7 +96,7 @@ impl RequestBody {
     }
 
     /// Returns whether there is nothing to read.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
     }
 

@@ -30,7 +30,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub fn count(&self, change: impl FnOnce(&mut Stats)) {
+    pub(crate) fn count(&self, change: impl FnOnce(&mut Stats)) {
         let mut stats = self.stats.get();
         change(&mut stats);
         self.stats.set(stats);
@@ -72,24 +72,24 @@ pub(super) enum ConnectionState {
 }
 
 impl Connection {
-    pub fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         (self.table.clock)()
     }
 
-    pub fn register_waker(&self, waker: &Waker) {
+    pub(crate) fn register_waker(&self, waker: &Waker) {
         let mut slot = self.waker.borrow_mut();
         if !slot.as_ref().is_some_and(|old| old.will_wake(waker)) {
             *slot = Some(waker.clone());
         }
     }
 
-    pub fn set_state(&self, state: ConnectionState) {
+    pub(crate) fn set_state(&self, state: ConnectionState) {
         self.state.set(state);
         self.wake();
     }
 
     /// Stops draining a rejected body if the client has stalled.
-    pub fn stop_stalled_drain(&self, now_ms: u64) {
+    pub(crate) fn stop_stalled_drain(&self, now_ms: u64) {
         let Some(since_ms) = self.draining_since_ms.get() else { return };
         let silent_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
         if silent_ms > limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 {
@@ -98,7 +98,7 @@ impl Connection {
         }
     }
 
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         let waker = self.waker.borrow_mut().take();
         if let Some(waker) = waker {
             waker.wake();
@@ -106,13 +106,13 @@ impl Connection {
     }
 
     /// Returns whether the next byte starts a request.
-    pub fn awaits_request(&self) -> bool {
+    pub(crate) fn awaits_request(&self) -> bool {
         self.requests_active.get() == 0 && self.head_since_ms.get().is_none()
     }
 
     /// Discards the unread part of the body, and returns whether the connection can be reused. If
     /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
-    pub async fn drain_unread_body(&self, expects_continue: bool) -> bool {
+    pub(crate) async fn drain_unread_body(&self, expects_continue: bool) -> bool {
         let Some(rest) = self.unread.take() else { return true };
         let is_body_expected = !expects_continue || self.was_body_polled.get();
         if is_body_expected && rest.drain(self).await {
@@ -123,7 +123,7 @@ impl Connection {
     }
 
     /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
-    pub async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
+    pub(crate) async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
         self.lingering_since_ms.set(Some(self.now_ms()));
         let mut scratch = vec![0; LINGER_READ_BYTES];
         let mut reading = pin!(async {
@@ -142,7 +142,7 @@ impl Connection {
     }
 
     /// Returns the phase that has timed out, if any.
-    pub fn expired(&self, now_ms: u64) -> Option<&'static str> {
+    pub(crate) fn expired(&self, now_ms: u64) -> Option<&'static str> {
         let has_elapsed = |since_ms: u64, timeout: std::time::Duration| {
             now_ms.saturating_sub(since_ms) > timeout.as_millis() as u64
         };
@@ -165,12 +165,12 @@ impl Connection {
         has_elapsed(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
     }
 
-    pub fn is_idle(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_idle(&self, now_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.last_read_ms.get());
         self.requests_active.get() == 0 && silent_ms >= limits::IDLE_AFTER.as_millis() as u64
     }
 
-    pub fn record_read(&self, count: usize) {
+    pub(crate) fn record_read(&self, count: usize) {
         let now_ms = self.now_ms();
         self.last_read_ms.set(now_ms);
         if self.requests_active.get() == 0 && count > 0 && self.head_since_ms.get().is_none() {
@@ -179,14 +179,14 @@ impl Connection {
         self.table.count(|stats| stats.bytes_read += count as u64);
     }
 
-    pub fn record_write(&self, count: usize) {
+    pub(crate) fn record_write(&self, count: usize) {
         self.is_write_blocked.set(false);
         self.hangup.output_written();
         self.last_write_ms.set(self.now_ms());
         self.table.count(|stats| stats.bytes_written += count as u64);
     }
 
-    pub fn record_write_blocked(&self) {
+    pub(crate) fn record_write_blocked(&self) {
         if !self.is_write_blocked.replace(true) {
             self.last_write_ms.set(self.now_ms());
         }
@@ -200,7 +200,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub fn new(table: &Rc<Table>) -> Self {
+    pub(crate) fn new(table: &Rc<Table>) -> Self {
         let now_ms = (table.clock)();
         let connection = Rc::new(Connection {
             table: Rc::clone(table),
@@ -239,14 +239,14 @@ impl Drop for Entry {
 pub(super) struct ActiveRequest(pub Rc<Connection>);
 
 impl ActiveRequest {
-    pub fn new(connection: &Rc<Connection>) -> Self {
+    pub(crate) fn new(connection: &Rc<Connection>) -> Self {
         connection.requests_active.set(connection.requests_active.get() + 1);
         connection.head_since_ms.set(None);
         connection.was_body_polled.set(false);
         Self(Rc::clone(connection))
     }
 
-    pub fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.0.hangup.should_cancel()
     }
 }
@@ -267,7 +267,7 @@ pub(super) struct UnreadBody {
 impl UnreadBody {
     /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
     /// remain, or if the client stalls, possibly to wait for the response.
-    pub async fn drain(mut self, connection: &Connection) -> bool {
+    pub(crate) async fn drain(mut self, connection: &Connection) -> bool {
         if self.incoming.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
             return false;
         }

@@ -105,24 +105,24 @@ pub(super) enum Probe {
 }
 
 impl Hangup {
-    pub fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         self.is_gone.get()
     }
 
-    pub fn set_gone(&self) {
+    pub(crate) fn set_gone(&self) {
         self.is_gone.set(true);
     }
 
     /// Returns whether the current request should be dropped now.
-    pub fn should_cancel(&self) -> bool {
+    pub(crate) fn should_cancel(&self) -> bool {
         self.is_gone() && self.watch.get().is_some()
     }
 
-    pub fn response_started(&self, is_chunked: bool) {
+    pub(crate) fn response_started(&self, is_chunked: bool) {
         self.output.set(if is_chunked { Output::ChunkedHead } else { Output::Plain });
     }
 
-    pub fn output_written(&self) {
+    pub(crate) fn output_written(&self) {
         if let Output::ChunkedHead = self.output.get() {
             self.output.set(Output::Chunked);
         }
@@ -130,19 +130,19 @@ impl Hangup {
         self.probe_due_ms.set(0);
     }
 
-    pub fn probe_sent(&self, now_ms: u64) {
+    pub(crate) fn probe_sent(&self, now_ms: u64) {
         let earlier = self.probes.replace(self.probes.get() + 1);
         self.probe_due_ms.set(now_ms + (PROBE_INTERVAL_MS << earlier));
     }
 
-    pub fn request_ended(&self) {
+    pub(crate) fn request_ended(&self) {
         self.request.set(self.request.get() + 1);
         self.watch.set(None);
         self.output.take();
     }
 
     /// Returns whether the connection must be woken to check its socket.
-    pub fn tick(&self) -> bool {
+    pub(crate) fn tick(&self) -> bool {
         let is_due = self.is_input_exhausted();
         if is_due {
             self.set_input(Input::Exhausted { is_check_due: true });
@@ -150,7 +150,7 @@ impl Hangup {
         is_due
     }
 
-    pub fn next_step(&self, now_ms: impl FnOnce() -> u64) -> Step {
+    pub(crate) fn next_step(&self, now_ms: impl FnOnce() -> u64) -> Step {
         let Some(watch) = self.watch.get().filter(|_| !self.is_gone()) else { return Step::Wait };
         match watch.input {
             Input::Unknown | Input::Open => Step::Read,
@@ -169,16 +169,16 @@ impl Hangup {
         }
     }
 
-    pub fn input_is_open(&self) {
+    pub(crate) fn input_is_open(&self) {
         self.set_input(Input::Open);
     }
 
     /// Records that the current request's input has ended, whether or not another request follows.
-    pub fn input_ended(&self) {
+    pub(crate) fn input_ended(&self) {
         self.set_input(Input::Exhausted { is_check_due: true });
     }
 
-    pub fn is_input_exhausted(&self) -> bool {
+    pub(crate) fn is_input_exhausted(&self) -> bool {
         self.watch.get().is_some_and(|watch| matches!(watch.input, Input::Exhausted { .. }))
     }
 

@@ -44,7 +44,7 @@ use connection::{ActiveRequest, ConnectionState, Entry, Table};
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
 pub use request_target::query;
-pub use response::{ChunkSender, ResponseBody, response_length};
+pub use response::{ResponseBody, response_length};
 
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]

@@ -47,7 +47,7 @@ impl Overflow {
     }
 
     /// Completes the request's query string. Keep the returned reservation until the request has ended.
-    pub fn attach<B>(self, request: &mut Request<B>) -> Reservation {
+    pub(crate) fn attach<B>(self, request: &mut Request<B>) -> Reservation {
         let start = request.uri().query().unwrap_or_default();
         let query = [start, &String::from_utf8_lossy(&self.encoded)].concat();
         request.extensions_mut().insert(LongQuery(query));
@@ -78,7 +78,7 @@ impl RequestLine {
     /// Scans the next bytes, which may start a request if `may_begin` is set. Returns replacement bytes
     /// (possibly empty) for hyper, or `None` to pass the input unchanged. An overflow is reserved from
     /// `pool`.
-    pub fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
+    pub(crate) fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {
                 return None;
@@ -113,7 +113,7 @@ impl RequestLine {
     }
 
     /// Returns the overflow of the request that hyper has just parsed.
-    pub fn take_overflow(&mut self) -> Option<Result<Overflow>> {
+    pub(crate) fn take_overflow(&mut self) -> Option<Result<Overflow>> {
         self.overflow.take()
     }
 

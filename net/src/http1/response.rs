@@ -40,21 +40,21 @@ pub fn response_length(body: &ResponseBody) -> Option<u64> {
 }
 
 /// The sending half of [`ResponseBody::channel`].
-pub struct ChunkSender(flume::Sender<io::Result<Bytes>>);
+pub(crate) struct ChunkSender(flume::Sender<io::Result<Bytes>>);
 
 impl ChunkSender {
     /// Sends a chunk, waiting if the peer is slow. Returns `false` if the connection is closed.
-    pub async fn send(&self, chunk: Bytes) -> bool {
+    pub(crate) async fn send(&self, chunk: Bytes) -> bool {
         self.0.send_async(Ok(chunk)).await.is_ok()
     }
 
     /// Aborts the response by closing the connection, so that the peer cannot mistake it for complete.
-    pub async fn fail(&self, reason: &str) {
+    pub(crate) async fn fail(&self, reason: &str) {
         let _ = self.0.send_async(Err(io::Error::other(reason.to_owned()))).await;
     }
 
     /// Returns whether the connection is closed.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.0.is_disconnected()
     }
 }
@@ -75,12 +75,12 @@ impl ResponseBody {
     }
 
     /// Creates a streamed body and the sender that feeds it. At most two chunks are buffered.
-    pub fn channel() -> (ChunkSender, Self) {
+    pub(crate) fn channel() -> (ChunkSender, Self) {
         let (sender, receiver) = flume::bounded(2);
         (ChunkSender(sender), Self::chunks(receiver.into_stream()))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         matches!(self.kind, Kind::Full(None))
     }
 

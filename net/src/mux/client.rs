@@ -9,7 +9,7 @@ use super::handshake::RequestLimits;
 use super::{CloseReason, ResetCode};
 
 /// Size of the prefix of a CALL payload, which holds the request size and the initial response window.
-pub const CALL_HEAD_BYTES: usize = 8;
+pub(crate) const CALL_HEAD_BYTES: usize = 8;
 
 #[derive(Debug)]
 pub struct OutgoingRequest {
@@ -114,7 +114,7 @@ impl ClientState {
     }
 
     /// Returns whether any call is still open, including canceled calls that the server has not ended yet.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         !self.calls.is_empty()
     }
 
@@ -145,7 +145,7 @@ impl ClientState {
     }
 
     /// Allows the server to send `bytes` bytes of the response beyond those already received.
-    pub fn grant_credit(&mut self, stream: u32, bytes: u32) {
+    pub(crate) fn grant_credit(&mut self, stream: u32, bytes: u32) {
         let Some(call) = self.calls.get_mut(&stream).filter(|call| call.stage == Stage::Started) else {
             return;
         };

@@ -42,7 +42,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    pub fn new(now_ms: u64) -> Self {
+    pub(crate) fn new(now_ms: u64) -> Self {
         Self {
             input: Vec::new(),
             unread: 0..0,
@@ -84,7 +84,7 @@ impl Wire {
     }
 
     /// Returns the next stream frame or GOAWAY, or `None` if more input is needed.
-    pub fn next_frame(&mut self) -> Result<Option<Header>, CloseReason> {
+    pub(crate) fn next_frame(&mut self) -> Result<Option<Header>, CloseReason> {
         loop {
             let Some(bytes) = self.input[self.unread.clone()].first_chunk::<HEADER_BYTES>() else {
                 return Ok(None);
@@ -107,16 +107,16 @@ impl Wire {
     }
 
     /// Returns the payload of the last frame.
-    pub fn payload(&self) -> &[u8] {
+    pub(crate) fn payload(&self) -> &[u8] {
         &self.input[self.payload.clone()]
     }
 
     /// Returns whether the output buffer has capacity for another frame.
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.output.len() - self.sent < OUTPUT_BYTES
     }
 
-    pub fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
+    pub(crate) fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
         if self.sent == self.output.len() {
             self.output.clear();
             self.sent = 0;
@@ -125,7 +125,7 @@ impl Wire {
     }
 
     /// Writes pending connection-level frames: PONG, PING and GOAWAY.
-    pub fn write_control_frames(&mut self) {
+    pub(crate) fn write_control_frames(&mut self) {
         if let Some(number) = self.pong.take() {
             self.write_frame(Header::new(Kind::Pong, 0, number), [&[]; 2]);
         }
@@ -155,20 +155,20 @@ impl Wire {
     }
 
     /// Queues a GOAWAY, which asks the peer to start no new calls on this connection.
-    pub fn go_away(&mut self, reason: CloseReason) {
+    pub(crate) fn go_away(&mut self, reason: CloseReason) {
         if !self.is_going_away {
             self.is_going_away = true;
             self.goaway = Some(reason);
         }
     }
 
-    pub fn is_going_away(&self) -> bool {
+    pub(crate) fn is_going_away(&self) -> bool {
         self.is_going_away
     }
 
     /// Runs the keepalive check and returns whether a PING must be sent. Call it about once per second, with
     /// `expects_response` set if a response is pending. Fails if the peer has timed out.
-    pub fn tick(&mut self, now_ms: u64, expects_response: bool) -> Result<bool, CloseReason> {
+    pub(crate) fn tick(&mut self, now_ms: u64, expects_response: bool) -> Result<bool, CloseReason> {
         if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= SILENCE_MAX_MS) {
             return Err(CloseReason::TimedOut);
         }
@@ -188,7 +188,7 @@ impl Wire {
     }
 
     /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
-    pub fn silent_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn silent_ms(&self, now_ms: u64) -> u64 {
         self.pinged_ms.map_or(0, |pinged_ms| now_ms.saturating_sub(pinged_ms))
     }
 }

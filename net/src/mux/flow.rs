@@ -17,13 +17,13 @@ const CALL_OVERHEAD_BYTES: u64 = 512;
 /// Tracks the in-flight requests of one class (urgent or normal) on a connection. Both sides do the same
 /// accounting.
 #[derive(Debug)]
-pub struct RequestWindow {
+pub(crate) struct RequestWindow {
     limit: u64,
     used: u64,
 }
 
 impl RequestWindow {
-    pub fn new(limit_bytes: u32) -> Self {
+    pub(crate) fn new(limit_bytes: u32) -> Self {
         Self { limit: u64::from(limit_bytes), used: 0 }
     }
 
@@ -33,7 +33,7 @@ impl RequestWindow {
     }
 
     /// Reserves space for a request and returns whether it fit.
-    pub fn try_reserve(&mut self, size: u32) -> bool {
+    pub(crate) fn try_reserve(&mut self, size: u32) -> bool {
         let fits = self.used + self.cost(size) <= self.limit;
         if fits {
             self.used += self.cost(size);
@@ -41,33 +41,33 @@ impl RequestWindow {
         fits
     }
 
-    pub fn release(&mut self, size: u32) {
+    pub(crate) fn release(&mut self, size: u32) {
         self.used -= self.cost(size);
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.used == 0
     }
 }
 
 /// Flow control window of one response. Both counters are cumulative byte counts modulo 2^32.
 #[derive(Debug, Clone, Copy)]
-pub struct ResponseWindow {
+pub(crate) struct ResponseWindow {
     granted: u32,
     used: u32,
 }
 
 impl ResponseWindow {
-    pub fn new(granted: u32) -> Self {
+    pub(crate) fn new(granted: u32) -> Self {
         Self { granted, used: 0 }
     }
 
     /// Returns the number of bytes that may still be sent.
-    pub fn available(&self) -> u32 {
+    pub(crate) fn available(&self) -> u32 {
         self.granted.wrapping_sub(self.used)
     }
 
-    pub fn spend(&mut self, bytes: usize) -> Result<(), CloseReason> {
+    pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), CloseReason> {
         if bytes > self.available() as usize {
             return Err(CloseReason::WindowExceeded);
         }
@@ -76,7 +76,7 @@ impl ResponseWindow {
     }
 
     /// Applies a cumulative grant from the peer. A smaller total is stale and is ignored.
-    pub fn raise(&mut self, total: u32) {
+    pub(crate) fn raise(&mut self, total: u32) {
         if total.wrapping_sub(self.granted) <= u32::MAX / 2 {
             self.granted = total;
         }
@@ -84,7 +84,7 @@ impl ResponseWindow {
 
     /// Grows the available window to `bytes` and returns the new total to send to the peer. Does nothing and
     /// returns `None` if the increase is too small to justify a frame.
-    pub fn grant(&mut self, bytes: u32) -> Option<u32> {
+    pub(crate) fn grant(&mut self, bytes: u32) -> Option<u32> {
         let increase = bytes.saturating_sub(self.available());
         let should_grant = increase > 0 && increase >= bytes / 2;
         should_grant.then(|| {
@@ -95,27 +95,27 @@ impl ResponseWindow {
 }
 
 /// Returns whether a stream is urgent. Urgent streams have even IDs.
-pub fn is_urgent(stream: u32) -> bool {
+pub(crate) fn is_urgent(stream: u32) -> bool {
     stream.is_multiple_of(2)
 }
 
 /// Round-robin queue of streams with data to send. Urgent streams go first.
 #[derive(Debug, Default)]
-pub struct SendQueue {
+pub(crate) struct SendQueue {
     urgent: VecDeque<u32>,
     normal: VecDeque<u32>,
 }
 
 impl SendQueue {
-    pub fn push(&mut self, stream: u32) {
+    pub(crate) fn push(&mut self, stream: u32) {
         if is_urgent(stream) { self.urgent.push_back(stream) } else { self.normal.push_back(stream) }
     }
 
-    pub fn next(&mut self) -> Option<u32> {
+    pub(crate) fn next(&mut self) -> Option<u32> {
         self.urgent.pop_front().or_else(|| self.normal.pop_front())
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.urgent.is_empty() && self.normal.is_empty()
     }
 }

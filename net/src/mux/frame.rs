@@ -23,7 +23,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// The frame type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Opens a stream. The argument is the client's timeout in milliseconds, or 0 for none.
     Call,
     /// Carries request or response bytes.
@@ -70,12 +70,12 @@ impl Kind {
     }
 }
 
-pub const LAST: u8 = 1;
-pub const CONTINUES: u8 = 2;
+pub(crate) const LAST: u8 = 1;
+pub(crate) const CONTINUES: u8 = 2;
 
 /// A frame header without the length and checksums, which this module computes and verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub(crate) struct Header {
     pub kind: Kind,
     pub flags: u8,
     pub call: u16,
@@ -85,19 +85,19 @@ pub struct Header {
 
 /// A decoded header with the length and checksum of its payload.
 #[derive(Debug, Clone, Copy)]
-pub struct ReceivedHeader {
+pub(crate) struct ReceivedHeader {
     pub header: Header,
     pub length: usize,
     checksum: u32,
 }
 
 impl Header {
-    pub fn new(kind: Kind, stream: u32, argument: u32) -> Self {
+    pub(crate) fn new(kind: Kind, stream: u32, argument: u32) -> Self {
         Self { kind, flags: 0, call: 0, stream, argument }
     }
 
     /// Appends the frame to `out`. The payload is the concatenation of the two slices.
-    pub fn encode(&self, payload: [&[u8]; 2], out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, payload: [&[u8]; 2], out: &mut Vec<u8>) {
         let length = payload[0].len() + payload[1].len();
         assert!(length <= PAYLOAD_BYTES_MAX, "BUG: frame payload of {length} bytes exceeds the limit");
         let checksum = payload.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part));
@@ -117,7 +117,7 @@ impl Header {
 }
 
 impl ReceivedHeader {
-    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, CloseReason> {
+    pub(crate) fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, CloseReason> {
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         if crc32c::crc32c(&bytes[..20]) != u32_at(20) {
             return Err(CloseReason::Corrupt);
@@ -130,7 +130,7 @@ impl ReceivedHeader {
         Ok(Self { header, length, checksum: u32_at(16) })
     }
 
-    pub fn verify_payload(&self, payload: &[u8]) -> Result<(), CloseReason> {
+    pub(crate) fn verify_payload(&self, payload: &[u8]) -> Result<(), CloseReason> {
         if crc32c::crc32c(payload) == self.checksum { Ok(()) } else { Err(CloseReason::Corrupt) }
     }
 }

@@ -275,7 +275,7 @@ impl Handshake {
         }
     }
 
-    pub fn awaits_proof(&self) -> bool {
+    pub(crate) fn awaits_proof(&self) -> bool {
         self.expect == Expect::Proof
     }
 

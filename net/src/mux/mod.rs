@@ -22,7 +22,7 @@
 
 pub mod client;
 pub mod connection;
-pub mod flow;
+pub(crate) mod flow;
 pub mod frame;
 pub mod handshake;
 pub mod server;
@@ -49,7 +49,7 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
-    pub fn number(self) -> u32 {
+    pub(crate) fn number(self) -> u32 {
         match self {
             Self::GoingAway => 1,
             Self::Corrupt => 2,
@@ -60,7 +60,7 @@ impl CloseReason {
         }
     }
 
-    pub fn from_number(number: u32) -> Self {
+    pub(crate) fn from_number(number: u32) -> Self {
         let known = [Self::GoingAway, Self::Corrupt, Self::Malformed, Self::WindowExceeded, Self::TimedOut];
         known.into_iter().find(|reason| reason.number() == number).unwrap_or(Self::Other(number))
     }
@@ -97,7 +97,7 @@ pub enum ResetCode {
 }
 
 impl ResetCode {
-    pub fn number(self) -> u32 {
+    pub(crate) fn number(self) -> u32 {
         match self {
             Self::Canceled => 1,
             Self::Busy => 2,
@@ -108,7 +108,7 @@ impl ResetCode {
     }
 
     /// Decodes a reset code. Unknown codes from later protocol versions map to `Aborted`.
-    pub fn from_number(number: u32) -> Self {
+    pub(crate) fn from_number(number: u32) -> Self {
         let known = [Self::Canceled, Self::Busy, Self::Unsupported, Self::TooLarge];
         known.into_iter().find(|code| code.number() == number).unwrap_or(Self::Aborted)
     }

@@ -80,7 +80,7 @@ impl ServerState {
         }
     }
 
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         !self.calls.is_empty()
     }
 
@@ -173,7 +173,7 @@ impl ServerState {
     }
 
     /// Returns whether the stream has response chunks waiting to be sent.
-    pub fn is_full(&self, stream: u32) -> bool {
+    pub(crate) fn is_full(&self, stream: u32) -> bool {
         self.calls.get(&stream).is_some_and(|call| !call.chunks.is_empty())
     }
 
@@ -235,7 +235,7 @@ impl ServerState {
     }
 
     /// Returns the streams that have become ready for another chunk since the last call.
-    pub fn take_drained(&mut self) -> Vec<u32> {
+    pub(crate) fn take_drained(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.drained)
     }
 

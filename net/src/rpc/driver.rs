@@ -46,22 +46,22 @@ pub struct Shared<S: Side> {
 }
 
 impl<S: Side> Shared<S> {
-    pub fn new(side: S, clock: Clock) -> Rc<Self> {
+    pub(crate) fn new(side: S, clock: Clock) -> Rc<Self> {
         let (driver, failed) = Default::default();
         Rc::new(Self { side: RefCell::new(side), clock, driver, failed, is_flushed: Cell::new(true) })
     }
 
-    pub fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         (self.clock)()
     }
 
     /// Runs `f` on the side without waking the driver. Use it if there is nothing new to send.
-    pub fn with<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
         f(&mut self.side.borrow_mut())
     }
 
     /// Runs `f` on the side and wakes the driver to send any new output.
-    pub fn update<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+    pub(crate) fn update<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
         let result = self.with(f);
         self.wake();
         result
@@ -75,7 +75,7 @@ impl<S: Side> Shared<S> {
     }
 
     /// Runs the keepalive check. See [`Wire::tick`].
-    pub fn tick(&self, expects_response: bool) {
+    pub(crate) fn tick(&self, expects_response: bool) {
         let now_ms = self.now_ms();
         let result = self.with(|side| {
             let expects_response = expects_response || side.is_busy();
@@ -87,7 +87,7 @@ impl<S: Side> Shared<S> {
         }
     }
 
-    pub fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
+    pub(crate) fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
         *self.driver.borrow_mut() = Some(cx.waker().clone());
         let mut side = self.side.borrow_mut();
         let result = match self.failed.get() {
@@ -178,7 +178,7 @@ impl From<io::Error> for Failure {
 
 /// Drives a connection until it closes, then fails all open calls. Dropping the future also fails them. Calls
 /// `after_poll` after each poll.
-pub async fn drive_connection<S: Side>(
+pub(crate) async fn drive_connection<S: Side>(
     shared: Rc<Shared<S>>,
     mut stream: BoxStream,
     mut after_poll: impl FnMut(),

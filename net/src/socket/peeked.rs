@@ -21,7 +21,7 @@ impl Peeked {
     }
 
     /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
-    pub async fn peek(mut stream: BoxStream, max_len: usize) -> io::Result<Self> {
+    pub(crate) async fn peek(mut stream: BoxStream, max_len: usize) -> io::Result<Self> {
         let mut first = vec![0; max_len];
         let count = stream.read(&mut first).await?;
         first.truncate(count);
@@ -29,7 +29,7 @@ impl Peeked {
     }
 
     /// Returns the peeked bytes that have not been read yet.
-    pub fn peeked(&self) -> &[u8] {
+    pub(crate) fn peeked(&self) -> &[u8] {
         &self.prefix[self.at..]
     }
 }

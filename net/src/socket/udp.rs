@@ -13,9 +13,9 @@ use socket2::{SockAddr, SockAddrStorage};
 use super::Peer;
 
 /// Maximum datagrams per batch.
-pub const DATAGRAMS_MAX: usize = 32;
+pub(crate) const DATAGRAMS_MAX: usize = 32;
 /// The maximum UDP datagram size, so that none is truncated.
-pub const DATAGRAM_BYTES_MAX: usize = 64 << 10;
+pub(crate) const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 /// Size of the buffer for one control message and its header, in `u64` words for alignment.
 const CONTROL_WORDS: usize = 8;
 
@@ -44,11 +44,11 @@ impl Datagrams {
         slots.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.lengths.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.lengths.is_empty()
     }
 
@@ -58,7 +58,7 @@ impl Datagrams {
     }
 
     /// Receives a batch of queued datagrams without waiting.
-    pub fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
+    pub(crate) fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         self.lengths.clear();
         let mut vectors: Vec<libc::iovec> = self
             .bytes
@@ -112,7 +112,7 @@ impl Datagrams {
 }
 
 /// Makes the kernel attach its drop count to each datagram.
-pub fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
     let on: libc::c_int = 1;
     // SAFETY: the option takes an int, and gets a pointer to one and its size.
     let result = unsafe {

@@ -199,7 +199,7 @@ impl Listener for SocketListener {
 }
 
 /// A connected socket of this core.
-pub struct SocketStream {
+pub(crate) struct SocketStream {
     stream: glommio_net::TcpStream,
     peer: Peer,
 }
@@ -293,7 +293,7 @@ impl UdpSocket {
     }
 
     /// Receives one datagram and its sender. Bytes that do not fit in the buffer are lost.
-    pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         self.0.recv_from(buffer).await.map_err(io_error)
     }
 

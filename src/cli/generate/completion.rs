@@ -63,11 +63,11 @@ candidates=($(_tidemark_candidates "$PREFIX" "${before[@]}"))
 compadd -a candidates || _files
 "#;
 
-pub fn bash(programs: &[Program]) -> String {
+pub(crate) fn bash(programs: &[Program]) -> String {
     format!("# shellcheck shell=bash\n{}{CANDIDATES}{BASH}", words_function(programs))
 }
 
-pub fn zsh(programs: &[Program]) -> String {
+pub(crate) fn zsh(programs: &[Program]) -> String {
     format!("#compdef tidemark tidemarkd\n{}{CANDIDATES}{ZSH}", words_function(programs))
 }
 

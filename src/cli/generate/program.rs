@@ -4,16 +4,16 @@ use clap::{Command, CommandFactory};
 
 use crate::help::{Entry, Page};
 
-pub const REGENERATE: &str = "TIDEMARK_REGENERATE=1 cargo test -p tidemark-cli";
+pub(crate) const REGENERATE: &str = "TIDEMARK_REGENERATE=1 cargo test -p tidemark-cli";
 
-pub const FLAG_SYNTAX: &str = "\
+pub(crate) const FLAG_SYNTAX: &str = "\
     Flags work as in InfluxDB. Write `-name value` or `-name=value`, with one dash or two. A switch takes \
     no value, or `=true` or `=false`. If a flag is repeated, the last value wins. `-h` and `-help` print \
     help.";
 
 type Table = &'static [(&'static str, &'static str)];
 
-pub struct Program {
+pub(crate) struct Program {
     pub definition: Command,
     /// The one-line description that `apropos` shows.
     pub summary: &'static str,
@@ -23,12 +23,12 @@ pub struct Program {
 }
 
 impl Program {
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.definition.get_name()
     }
 
     /// Returns the program's page, followed by one for each command.
-    pub fn pages(&self) -> Vec<Page> {
+    pub(crate) fn pages(&self) -> Vec<Page> {
         let commands = self.definition.get_subcommands();
         let commands =
             commands.map(|command| Page::new(&format!("{} {}", self.name(), command.get_name()), command));
@@ -36,7 +36,7 @@ impl Program {
     }
 
     /// Returns the lists that follow the pages, with their headings.
-    pub fn appendices(&self) -> [(&'static str, Vec<Entry>); 3] {
+    pub(crate) fn appendices(&self) -> [(&'static str, Vec<Entry>); 3] {
         let entries = |table: Table| table.iter().map(|&(term, text)| (term.into(), text.into())).collect();
         [
             ("Environment", entries(self.environment)),
@@ -51,7 +51,7 @@ const CERTIFICATES: (&str, &str) = (
     "PEM file of CA certificates for verifying an HTTPS server. Default: the system's bundle.",
 );
 
-pub fn server() -> Program {
+pub(crate) fn server() -> Program {
     Program {
         definition: crate::server::definition(),
         summary: "server of the Tidemark time-series database",
@@ -85,7 +85,7 @@ pub fn server() -> Program {
     }
 }
 
-pub fn shell() -> Program {
+pub(crate) fn shell() -> Program {
     Program {
         definition: crate::shell::Flags::command(),
         summary: "shell of the Tidemark time-series database",

@@ -82,7 +82,7 @@ impl BinaryCodec for GapSet {
 }
 
 /// The gaps that one core has recorded.
-pub struct GapStore<D: Disk> {
+pub(crate) struct GapStore<D: Disk> {
     disk: D,
     dir: String,
     /// Created with the first gap, so that a standalone node has no such directory.
@@ -102,7 +102,7 @@ pub struct GapStore<D: Disk> {
 
 impl<D: Disk> GapStore<D> {
     /// Loads the gaps of core `number`, and takes over those of former cores for which `is_assigned` is true.
-    pub async fn open(disk: &D, number: u64, is_assigned: impl Fn(u64) -> bool) -> Result<Self> {
+    pub(crate) async fn open(disk: &D, number: u64, is_assigned: impl Fn(u64) -> bool) -> Result<Self> {
         let root = format!("{DIR}/gaps");
         let entries = disk.list(&root).await?.into_iter().filter(|entry| entry.is_dir);
         let mut numbers: Vec<u64> = entries.filter_map(|entry| entry.name.parse().ok()).collect();
@@ -168,13 +168,13 @@ impl<D: Disk> GapStore<D> {
     }
 
     /// Records that `node` is missing writes for which no hints exist. They are durable when this returns.
-    pub async fn record(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
+    pub(crate) async fn record(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
         gaps.iter().for_each(|gap| self.recorded.borrow_mut().add(node, *gap));
         self.save().await
     }
 
     /// Durably records gaps in this node's own replicas.
-    pub async fn record_local(&self, gaps: &[Gap]) -> Result<()> {
+    pub(crate) async fn record_local(&self, gaps: &[Gap]) -> Result<()> {
         gaps.iter().for_each(|gap| self.recorded.borrow_mut().add_local(*gap));
         self.save().await
     }
@@ -184,12 +184,12 @@ impl<D: Disk> GapStore<D> {
         recorded.unreported.is_empty() && recorded.local.is_empty()
     }
 
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         let recorded = self.recorded.borrow();
         (recorded.unreported.len() + recorded.local.len()) as u64
     }
 
-    pub async fn close(&self) -> Result<()> {
+    pub(crate) async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
         self.changed.raise();
         match self.journal.get() {

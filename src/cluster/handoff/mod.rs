@@ -17,7 +17,7 @@
 //! 6. An RPC that is too large for the target is [split](super::replication::split). A hint with a point that
 //!    still does not fit becomes a gap if another replica stores it. Otherwise it is kept: see [`replay`].
 
-pub mod gaps;
+pub(crate) mod gaps;
 mod queue;
 mod replay;
 #[cfg(all(test, feature = "sim"))]
@@ -50,7 +50,7 @@ use queue::{OVERSIZED_BASE, Queue};
 const PENDING_BYTES_MAX: u64 = 32 << 20;
 
 /// Stores writes for replicas that could not accept them.
-pub trait Hints {
+pub(crate) trait Hints {
     /// Queues writes for `node`. They are durable when the future completes.
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
 
@@ -74,7 +74,7 @@ pub trait Hints {
 
 /// One core's share of the `[hinted-handoff]` settings.
 #[derive(Debug, Clone, Copy)]
-pub struct HintLimits {
+pub(crate) struct HintLimits {
     /// Maximum total size of the core's queues.
     pub bytes_max: u64,
     pub age_max: Duration,
@@ -96,7 +96,7 @@ pub struct HintLimits {
 
 impl HintLimits {
     /// Divides the configured limits among `cores` cores.
-    pub fn per_core(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
+    pub(crate) fn per_core(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
         let share = |total: u64| total.div_ceil(cores as u64);
         Self {
             bytes_max: share(config.max_size.0),
@@ -114,7 +114,7 @@ impl HintLimits {
 }
 
 /// The dependencies of a core's hint queues.
-pub struct HintContext {
+pub(crate) struct HintContext {
     pub runtime: Runtime,
     pub view: View,
     pub nodes: Rc<dyn Nodes>,
@@ -134,13 +134,14 @@ pub struct HintContext {
 }
 
 /// See [`HintContext::fetch`].
-pub type FetchFn = Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
+pub(crate) type FetchFn =
+    Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
 
 /// See [`HintContext::write_locally`].
-pub type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
+pub(crate) type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
 
 impl HintContext {
-    pub fn new(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
+    pub(crate) fn new(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
         let writes = Rc::new(ReplicaService::new(cores.clone(), Rc::clone(&nodes)));
         let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
         let (clock_cores, index_cores) = (cores.clone(), cores.clone());
@@ -199,7 +200,7 @@ impl<D: Disk> Clone for HintQueues<D> {
 impl<D: Disk> HintQueues<D> {
     /// Starts recovering and replaying the existing queues of this core and of cores that no longer exist.
     /// Recovery runs in the background, because the queues may be large.
-    pub async fn open(disk: D, context: HintContext, limits: HintLimits) -> Result<Self> {
+    pub(crate) async fn open(disk: D, context: HintContext, limits: HintLimits) -> Result<Self> {
         let (core, cores) = context.core;
         let gaps = GapStore::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
         let queues = Self(Rc::new(Inner {
@@ -329,7 +330,7 @@ impl<D: Disk> HintQueues<D> {
         })
     }
 
-    pub async fn close(&self) -> Result<()> {
+    pub(crate) async fn close(&self) -> Result<()> {
         let queues: Vec<_> = self.0.queues.borrow().values().cloned().collect();
         for queue in queues {
             queue.close().await?;
@@ -421,4 +422,4 @@ impl<D: Disk> Hints for HintQueues<D> {
 }
 
 /// The name of the per-queue statistic.
-pub const PROCESSOR: &str = "hh_processor";
+pub(crate) const PROCESSOR: &str = "hh_processor";

@@ -16,7 +16,7 @@ use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 
 /// The parent directory of all queues.
-pub const DIR: &str = "hints";
+pub(crate) const DIR: &str = "hints";
 
 /// A core's queue of oversized hints has this number plus the core's index. Older releases replay it
 /// as the queue of a former core.
@@ -25,7 +25,7 @@ pub const OVERSIZED_BASE: u64 = 1_000_000;
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
 const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
 
-pub struct Queue<D: Disk> {
+pub(crate) struct Queue<D: Disk> {
     pub node: NodeId,
     pub number: u64,
     pub dir: String,
@@ -103,7 +103,7 @@ impl HintSummary {
 
 /// Counters since startup.
 #[derive(Default)]
-pub struct QueueCounters {
+pub(crate) struct QueueCounters {
     pub queued: Cell<u64>,
     pub queued_points: Cell<u64>,
     pub dropped: Cell<u64>,
@@ -114,12 +114,12 @@ pub struct QueueCounters {
     pub bytes_written: Cell<u64>,
 }
 
-pub fn add(counter: &Cell<u64>, amount: u64) {
+pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get() + amount);
 }
 
 /// Returns the gaps that a replica has if it does not receive these writes.
-pub fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
+pub(crate) fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
     HintSummary::from_entries(entries).gaps.into_values().collect()
 }
 
@@ -132,7 +132,7 @@ fn points_and_timestamp(entry: &Entry<'_>) -> (u64, u64) {
 }
 
 /// Returns the target node and number of every queue on disk.
-pub async fn list_queues<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
+pub(crate) async fn list_queues<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
     let mut queues = Vec::new();
     for node in disk.list(DIR).await?.into_iter().filter(|entry| entry.is_dir) {
         let Ok(id) = node.name.parse() else { continue };
@@ -146,7 +146,7 @@ pub async fn list_queues<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
 
 impl<D: Disk> Queue<D> {
     /// Opens the queue and recovers the hints that were left at the last shutdown.
-    pub async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
+    pub(crate) async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
         let dir = format!("{DIR}/{node}/{number}");
         let mut replay = Replay::open(disk.clone(), &dir, OPTIONS).await?;
         let mut segments: VecDeque<Segment> = VecDeque::new();
@@ -190,7 +190,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Appends a record, which is durable when this returns.
-    pub async fn append(&self, record: Record) -> Result<()> {
+    pub(crate) async fn append(&self, record: Record) -> Result<()> {
         let group = Rc::clone(&self.pending_group.borrow());
         match &mut *group.record.borrow_mut() {
             Some(combined) => combined.extend_from_slice(record.body()),
@@ -226,20 +226,20 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Returns the inclusive range of unacknowledged records, or `None` if there are none.
-    pub fn unsent(&self) -> Option<(u64, u64)> {
+    pub(crate) fn unsent(&self) -> Option<(u64, u64)> {
         let (next, end) = (self.next.get(), self.journal.next_sequence());
         (next < end).then(|| (next, end - 1))
     }
 
     /// Opens a reader for an inclusive range of records. Appends may continue concurrently.
-    pub async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
+    pub(crate) async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
         let mut replay = Replay::open(self.disk.clone(), &self.dir, OPTIONS).await?;
         replay.restrict_to(first..=last);
         Ok(replay)
     }
 
     /// Marks all records up to and including `through` as delivered.
-    pub async fn acknowledge(&self, through: u64) -> Result<()> {
+    pub(crate) async fn acknowledge(&self, through: u64) -> Result<()> {
         self.next.set(self.next.get().max(through + 1));
         if self.unsent().is_none() {
             // The queue is empty, so free all of its disk space.
@@ -267,7 +267,7 @@ impl<D: Disk> Queue<D> {
 
     /// Seals the oldest segment, and returns its first sequence number and the gaps that dropping it would
     /// leave.
-    pub async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
+    pub(crate) async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
         if self.segments.borrow().len() == 1 {
             self.journal.roll().await?;
         }
@@ -276,7 +276,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Drops the oldest segment if it still starts at sequence number `first`.
-    pub async fn drop_oldest(&self, first: u64, reason: &str) -> Result<()> {
+    pub(crate) async fn drop_oldest(&self, first: u64, reason: &str) -> Result<()> {
         let dropped = {
             let mut segments = self.segments.borrow_mut();
             let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
@@ -304,20 +304,20 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Returns true if all writes in the oldest segment are older than `time_ns`.
-    pub fn is_older_than(&self, time_ns: i64) -> bool {
+    pub(crate) fn is_older_than(&self, time_ns: i64) -> bool {
         self.segments.borrow().front().is_some_and(|oldest| (oldest.writes.newest() as i64) < time_ns)
     }
 
     /// Returns the lowest HLC timestamp in the segments that are not fully delivered.
-    pub fn oldest(&self) -> Option<u64> {
+    pub(crate) fn oldest(&self) -> Option<u64> {
         self.segments.borrow().iter().filter_map(|segment| segment.writes.oldest()).min()
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         if self.segments.borrow().is_empty() { 0 } else { self.journal.live_bytes() }
     }
 
-    pub fn statistics(&self) -> Vec<(&'static str, u64)> {
+    pub(crate) fn statistics(&self) -> Vec<(&'static str, u64)> {
         let counts = &self.counts;
         let waiting = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
         vec![
@@ -334,18 +334,18 @@ impl<D: Disk> Queue<D> {
         ]
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.get()
     }
 
-    pub async fn close(&self) -> Result<()> {
+    pub(crate) async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
         self.appended.raise();
         self.journal.close().await
     }
 
     /// Closes the queue and deletes its files.
-    pub async fn remove(&self) -> Result<()> {
+    pub(crate) async fn remove(&self) -> Result<()> {
         self.close().await?;
         remove_journal(&self.disk, &self.dir).await?;
         remove_own_files(&self.disk, &format!("{DIR}/{}", self.node), |_| false).await?;

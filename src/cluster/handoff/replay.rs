@@ -67,7 +67,7 @@ struct Undelivered<'a> {
 }
 
 /// Replays a queue until it is closed or removed.
-pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
+pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.context.runtime.clone());
     let mut backoff = limits.retry;
     let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_max };

@@ -22,7 +22,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for peers to apply metadata commands.
 #[derive(Default)]
-pub struct ApplyBarrier {
+pub(crate) struct ApplyBarrier {
     /// The last index that each slow node failed to apply in time.
     missed: RefCell<BTreeMap<NodeId, u64>>,
 }
@@ -30,7 +30,13 @@ pub struct ApplyBarrier {
 impl ApplyBarrier {
     /// Waits until `members` have applied `index`, or until the timeout. All reachable nodes are known to
     /// have applied `applied_index`.
-    pub async fn wait(&self, nodes: &dyn Nodes, mut members: Vec<NodeId>, index: u64, applied_index: u64) {
+    pub(crate) async fn wait(
+        &self,
+        nodes: &dyn Nodes,
+        mut members: Vec<NodeId>,
+        index: u64,
+        applied_index: u64,
+    ) {
         self.missed.borrow_mut().retain(|_, missed| *missed > applied_index);
         members.retain(|node| {
             *node != nodes.local_id()
@@ -50,7 +56,7 @@ impl ApplyBarrier {
 
 /// Handles [`RpcMethod::WaitApplied`] on core 0. `cores` is `None` during startup. Returns `None` if the
 /// request cannot be decoded.
-pub async fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let index = decode_exact(body).ok()?;
     let Some(cores) = cores else { return Some(encode(&false)) };
     Some(encode(&cores.runtime().timeout(APPLY_TIMEOUT, cores.view().wait_for_index(index)).await.is_some()))

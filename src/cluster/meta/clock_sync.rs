@@ -37,7 +37,7 @@ const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Initializes the clock. Must run on core 0 before any version is assigned.
-pub async fn initialize<D: Disk>(
+pub(crate) async fn initialize<D: Disk>(
     cores: &Cores,
     nodes: &dyn Nodes,
     meta_service: &MetaService,
@@ -79,7 +79,7 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Keeps the persisted ceiling ahead of the clock. Runs on core 0 until shutdown.
-pub async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
+pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
         let (meta, clock) = (cores.view().current(), cores.version().0);

@@ -2,6 +2,6 @@
 //!
 //! Raft itself is in `tidemark_meta`. This module must not know about shard data, replication or hints.
 
-pub mod apply_barrier;
-pub mod clock_sync;
-pub mod raft_transport;
+pub(crate) mod apply_barrier;
+pub(crate) mod clock_sync;
+pub(crate) mod raft_transport;

@@ -23,17 +23,17 @@ const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_REQUEST_BYTES: usize = 128 * 1024;
 
 /// The error for a joining node whose data directories belong to another cluster.
-pub const FOREIGN_DATA: &str =
+pub(crate) const FOREIGN_DATA: &str =
     "data belongs to another cluster; start without -join or with empty directories";
 
 /// Carries Raft traffic to the other members.
-pub struct RpcRaftTransport {
+pub(crate) struct RpcRaftTransport {
     nodes: Rc<dyn Nodes>,
     barrier: Rc<ApplyBarrier>,
 }
 
 impl RpcRaftTransport {
-    pub fn new(nodes: Rc<dyn Nodes>) -> Self {
+    pub(crate) fn new(nodes: Rc<dyn Nodes>) -> Self {
         Self { nodes, barrier: Rc::default() }
     }
 }
@@ -58,7 +58,7 @@ impl RaftTransport for RpcRaftTransport {
 
 /// Sent by a node that wants to join, or by a member that has restarted.
 #[derive(Debug, Clone, PartialEq)]
-pub struct JoinRequest {
+pub(crate) struct JoinRequest {
     /// The ID of the cluster that the node's data belongs to, or 0 if none.
     pub cluster: u64,
     /// The node ID is 0 until the cluster assigns one.
@@ -69,7 +69,7 @@ pub struct JoinRequest {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum JoinResponse {
+pub(crate) enum JoinResponse {
     Joined(JoinResult),
     /// The node may not join.
     Rejected(String),
@@ -79,7 +79,7 @@ pub enum JoinResponse {
 
 /// The result of a successful join.
 #[derive(Debug, Clone, PartialEq)]
-pub struct JoinResult {
+pub(crate) struct JoinResult {
     pub cluster: u64,
     pub node: NodeId,
     /// All members, with their current addresses.
@@ -132,7 +132,7 @@ pub struct MetaService {
 }
 
 impl MetaService {
-    pub fn new(meta: MetaStore, nodes: Rc<dyn Nodes>, runtime: Runtime, address: String) -> Self {
+    pub(crate) fn new(meta: MetaStore, nodes: Rc<dyn Nodes>, runtime: Runtime, address: String) -> Self {
         Self { meta, nodes, runtime, address, address_changes: RefCell::default(), cores: OnceCell::new() }
     }
 
@@ -142,18 +142,18 @@ impl MetaService {
     }
 
     /// Passes a request to Raft and returns its response.
-    pub fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
         self.meta.handle_rpc(from, kind, body)
     }
 
     /// Handles a [`JoinRequest`]. Returns `None` if it cannot be decoded.
-    pub async fn serve_join(&self, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn serve_join(&self, body: &[u8]) -> Option<Vec<u8>> {
         let request = binary::decode_exact(body).ok()?;
         Some(binary::encode(&self.join(request).await))
     }
 
     /// Returns this core's handle, or `None` until the clock is initialized.
-    pub fn cores(&self) -> Option<&Cores> {
+    pub(crate) fn cores(&self) -> Option<&Cores> {
         self.cores.get()
     }
 
@@ -189,7 +189,7 @@ impl MetaService {
     }
 
     /// Adopts the node addresses from another member's join response.
-    pub fn update_addresses(&self, joined: &JoinResult) {
+    pub(crate) fn update_addresses(&self, joined: &JoinResult) {
         let meta = self.meta.current();
         for node in joined.nodes.iter().filter(|node| node.id != self.nodes.local_id()) {
             let old_address = meta.node(node.id).map(|known| &known.tcp_address);
@@ -203,7 +203,7 @@ impl MetaService {
     }
 
     /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
-    pub fn meta_with_current_addresses(&self) -> ClusterMeta {
+    pub(crate) fn meta_with_current_addresses(&self) -> ClusterMeta {
         let mut meta = ClusterMeta::clone(&self.meta.current());
         for node in &mut meta.nodes {
             if node.id == self.nodes.local_id() {

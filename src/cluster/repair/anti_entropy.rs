@@ -37,7 +37,7 @@ struct Comparison {
 }
 
 /// Runs anti-entropy on core 0 of every node until shutdown.
-pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     let runtime = cores.runtime().clone();
     // The earliest time at which each shard is checked again.
     let mut next_check_ns: BTreeMap<ShardId, u64> = BTreeMap::new();

@@ -26,7 +26,7 @@ use crate::cluster::replication::status::ReplicationStatus;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, FileRequest};
 
-pub use super::shard_copy::ReplicaError;
+pub(crate) use super::shard_copy::ReplicaError;
 
 /// A node that does not return its status within this time counts as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One step of an import into a replica. `name` is the ID that the sender assigned to the file.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ImportRequest {
+pub(crate) enum ImportRequest {
     Fields(Vec<FieldDefinition>),
     Chunk { name: u64, offset: u64, bytes: Vec<u8> },
     Finish { name: u64 },
@@ -83,7 +83,7 @@ impl BinaryCodec for ImportRequest {
 }
 
 /// Waits until all writes acknowledged before this call are on all their reachable replicas.
-pub async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoint {
+pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoint {
     let meta = cores.view().current();
     let Some(nodes) = nodes.filter(|_| meta.nodes.len() > 1) else { return BackupPoint::default() };
     let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
@@ -118,7 +118,7 @@ pub async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoi
 
 /// Makes a replica that has all writes below the backup's HLC timestamp flush the shard to files. Returns
 /// that node and the manifest of the files.
-pub async fn list(
+pub(crate) async fn list(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,
@@ -178,7 +178,7 @@ fn manifest_watermark(manifest: &[u8]) -> u64 {
 }
 
 /// Reads a byte range of a file that `owner` returned from [`list`].
-pub async fn read(
+pub(crate) async fn read(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     owner: NodeId,
@@ -197,7 +197,7 @@ pub async fn read(
 }
 
 /// Sends an import request to `owner`. For `Fields`, returns the field types that are in effect.
-pub async fn import(
+pub(crate) async fn import(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     owner: NodeId,
@@ -216,7 +216,7 @@ pub async fn import(
 }
 
 /// Handles [`RpcMethod::ImportFiles`]. Returns `None` if the request cannot be decoded.
-pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (shard, group, import_request): (ShardId, ShardGroupId, ImportRequest) = decode_exact(body).ok()?;
     Some(encode_response(import_locally(cores, ShardRef { shard, group }, import_request).await))
 }

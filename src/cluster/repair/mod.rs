@@ -3,6 +3,6 @@
 //! This module must not know about hint queues. It reports missing writes through a
 //! [`GapRecorder`](super::replication::gap::GapRecorder).
 
-pub mod anti_entropy;
-pub mod backup_source;
-pub mod shard_copy;
+pub(crate) mod anti_entropy;
+pub(crate) mod backup_source;
+pub(crate) mod shard_copy;

@@ -121,7 +121,7 @@ pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;
 
 /// An error from a file operation on a replica.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ReplicaError {
+pub(crate) enum ReplicaError {
     /// The replica was unavailable. The caller may retry or use another replica.
     Unavailable(String),
     Rejected(NodeId, tidemark_engine::Error),
@@ -174,7 +174,7 @@ pub(crate) fn encode_response(response: FileResult) -> Vec<u8> {
 }
 
 /// Handles [`RpcMethod::ShardFiles`]. Returns `None` if the request cannot be decoded.
-pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (shard, group, op): ShardFilesRequest = decode_exact(body).ok()?;
     let response: FileResult = match local_core(cores, shard, group) {
         None => Err(tidemark_engine::Error::Closed),
@@ -208,7 +208,7 @@ pub(crate) fn local_core(cores: &Cores, shard: ShardId, group: ShardGroupId) -> 
 ///
 /// `unreachable` returns the nodes that must not get new shards. `record_gaps` records writes that this node
 /// is missing.
-pub async fn run(
+pub(crate) async fn run(
     cores: Cores,
     nodes: Rc<dyn Nodes>,
     meta: MetaStore,
@@ -363,7 +363,7 @@ async fn fetch(
 
 /// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which
 /// that node had received all writes pushed to it.
-pub async fn fetch_newer(
+pub(crate) async fn fetch_newer(
     cores: &Cores,
     nodes: &dyn Nodes,
     shard: ShardRef,
@@ -407,13 +407,13 @@ pub(crate) struct SourceReplica<'a> {
 }
 
 impl SourceReplica<'_> {
-    pub async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
+    pub(crate) async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
         let response = call_owner(self.nodes, self.node, self.shard, op).await;
         response.map_err(|failure| failure.to_string())
     }
 
     /// Fetches all files in a manifest and returns their total size in bytes.
-    pub async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
+    pub(crate) async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
         let (shard, mut fetched) = (self.shard, 0);
         let decoded =
             Manifest::from_bytes(manifest).map_err(|(_, reason)| format!("malformed manifest: {reason}"))?;

@@ -23,7 +23,7 @@ type Fields = Vec<FieldDefinition>;
 
 /// Assigns types to `fields` and returns the types in effect. The error message is returned to the writing
 /// client.
-pub async fn assign_types(
+pub(crate) async fn assign_types(
     cores: &Cores,
     nodes: &dyn Nodes,
     group: ShardGroupId,
@@ -79,7 +79,7 @@ async fn fetch_known_fields(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId
 
 /// Handles [`RpcMethod::KnownFields`] by returning the requested fields that this node knows. Returns `None`
 /// if the request cannot be decoded.
-pub async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (group, fields): (ShardGroupId, Fields) = decode_exact(body).ok()?;
     let known = cores.known_fields(group, fields).await.unwrap_or_default();
     Some(encode(&known))

@@ -14,7 +14,7 @@ pub(crate) const EXHAUSTED: u64 = u64::MAX;
 
 /// The end of a new owner's gap while some node does not know about that owner and may still omit it from
 /// writes.
-pub const OPEN_ENDED: u64 = u64::MAX;
+pub(crate) const OPEN_ENDED: u64 = u64::MAX;
 
 /// A range of writes to a shard that a node is missing and for which no hints exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ binary_struct!(Gap { shard, group, since, until });
 
 impl Gap {
     /// Returns the smallest gap that covers both.
-    pub fn merge(self, other: Self) -> Self {
+    pub(crate) fn merge(self, other: Self) -> Self {
         Self { since: self.since.min(other.since), until: self.until.max(other.until), ..self }
     }
 }
@@ -50,12 +50,12 @@ pub(crate) struct LocalGap {
 binary_struct!(LocalGap { gap, progress });
 
 impl LocalGap {
-    pub fn progress_of(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn progress_of(&self, node: NodeId) -> Option<u64> {
         self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, clock)| *clock)
     }
 
     /// Returns the HLC timestamp from which row versions must be retained to repair this gap.
-    pub fn versions_from(&self) -> u64 {
+    pub(crate) fn versions_from(&self) -> u64 {
         self.progress
             .iter()
             .map(|(_, clock)| *clock)

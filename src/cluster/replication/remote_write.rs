@@ -53,13 +53,13 @@ pub fn encode_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epo
 }
 
 /// One decoded batch of a write request.
-pub struct ReplicaWrite {
+pub(crate) struct ReplicaWrite {
     pub epoch: u64,
     pub write: ShardWrite,
 }
 
 /// Decodes the body of a write request.
-pub fn decode_batches(mut body: &[u8]) -> Result<Vec<ReplicaWrite>, Malformed> {
+pub(crate) fn decode_batches(mut body: &[u8]) -> Result<Vec<ReplicaWrite>, Malformed> {
     let (mut batches, body) = (Vec::new(), &mut body);
     while !body.is_empty() {
         let (shard, group, epoch) =
@@ -144,7 +144,7 @@ pub fn decode_write_results(
 }
 
 /// Converts the outcome of a write RPC to one result per batch, or to an error message.
-pub fn write_results_from_rpc(
+pub(crate) fn write_results_from_rpc(
     response: Result<Vec<u8>, RpcError>,
     batches: usize,
 ) -> Result<Vec<ReplicaWriteResult>, String> {
@@ -201,7 +201,7 @@ impl ReplicaService {
 
     /// Durably records the gaps that a peer reports. Returns `None` if the request cannot be decoded or there
     /// is no gap recorder.
-    pub async fn report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (node, gaps) = binary::decode_exact(body).ok()?;
         let recorded = self.record_gaps.as_ref()?(node, gaps).await;
         Some(if recorded.is_ok() { vec![0] } else { Vec::new() })

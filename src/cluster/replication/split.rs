@@ -16,7 +16,7 @@ use tidemark_engine::model::batch::{RowRef, value_length};
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType};
 
 /// A replica's response for one batch.
-pub trait Response {
+pub(crate) trait Response {
     fn is_stored(&self) -> bool;
 
     /// Returns whether the request that held the batch can never fit.
@@ -24,13 +24,13 @@ pub trait Response {
 }
 
 /// A batch or some of its rows, with the batch's position in the caller's list.
-pub type Part<'a> = (usize, Cow<'a, Batch>);
+pub(crate) type Part<'a> = (usize, Cow<'a, Batch>);
 
 /// Sends `batches` in one request, or in as many as the replica needs. `send` returns one response per part.
 ///
 /// Returns one response per batch. "Too large" means that all points are stored except those that never fit.
 /// After any other failure, or an error from `send`, some may be stored and the whole batch must be resent.
-pub async fn send_in_parts<'a, R: Response, E>(
+pub(crate) async fn send_in_parts<'a, R: Response, E>(
     batches: impl Iterator<Item = &'a Batch>,
     send: impl AsyncFn(&[Part<'a>]) -> Result<Vec<R>, E>,
 ) -> Result<Vec<R>, E> {

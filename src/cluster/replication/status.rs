@@ -12,7 +12,7 @@ pub(crate) const REPLICATION_WINDOW_NS: u64 = 15_000_000_000;
 
 /// A node's replication progress, returned by the status RPC. All timestamps are HLC timestamps.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ReplicationStatus {
+pub(crate) struct ReplicationStatus {
     /// The timestamp at which the node started. It changes with every restart.
     pub incarnation: u64,
     /// The node's metadata index. An unfinished delete that is no longer in `pending` is recorded in the
@@ -73,7 +73,7 @@ fn clock_of(clocks: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
 }
 
 /// Returns this node's status, or `None` if it is not available yet.
-pub async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
+pub(crate) async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
     local_status_and_woken_nodes(cores).await.map(|(status, _)| status)
 }
 

@@ -34,19 +34,19 @@ impl Default for NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub fn set(&self, cluster: u64, node: NodeId) {
+    pub(crate) fn set(&self, cluster: u64, node: NodeId) {
         self.cluster.set(0, cluster);
         self.node.set(0, node.0);
     }
 
-    pub fn get(&self) -> (u64, NodeId) {
+    pub(crate) fn get(&self) -> (u64, NodeId) {
         (self.cluster.max(), NodeId(self.node.max()))
     }
 }
 
 impl RpcAuth {
     /// Returns true if peers are not authenticated.
-    pub fn is_unauthenticated(&self) -> bool {
+    pub(crate) fn is_unauthenticated(&self) -> bool {
         self.secret.is_none() && self.tls.is_none()
     }
 }

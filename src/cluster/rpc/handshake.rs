@@ -20,10 +20,11 @@ use super::error::RpcError;
 use super::method::RpcMethod;
 
 /// Time limit for connection setup, including TCP, TLS and the handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limit on the bytes of in-flight requests per inbound connection. Matches the limit between two cores.
-pub const REQUEST_WINDOW: RequestLimits = RequestLimits { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
+pub(crate) const REQUEST_WINDOW: RequestLimits =
+    RequestLimits { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 
 /// Opens and accepts connections for one core. Cheap to clone.
 #[derive(Clone)]
@@ -39,13 +40,13 @@ impl Handshaker {
     }
 
     /// Sets the IDs that this node presents in later handshakes.
-    pub fn set_identity(&self, cluster: u64, node: NodeId) {
+    pub(crate) fn set_identity(&self, cluster: u64, node: NodeId) {
         self.auth.identity.set(cluster, node);
     }
 
     /// Spawns a connection's I/O task. It does not run at control priority, because a burst of data must not
     /// starve other tasks.
-    pub fn spawn(&self, lane: Lane, io_task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, lane: Lane, io_task: impl Future<Output = ()> + 'static) {
         let priority = match lane {
             Lane::LowLatency => Priority::Ingest,
             Lane::Bulk => Priority::Interactive,
@@ -53,11 +54,11 @@ impl Handshaker {
         self.runtime.spawn_transport(priority, io_task);
     }
 
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         self.auth.identity.get().1
     }
 
-    pub fn clock(&self) -> Clock {
+    pub(crate) fn clock(&self) -> Clock {
         let runtime = self.runtime.clone();
         Rc::new(move || runtime.monotonic_ms())
     }
@@ -75,7 +76,7 @@ impl Handshaker {
 
     /// Connects to `address` and verifies that the peer is `expected`, unless that is 0. Returns the client
     /// and the future that drives its I/O.
-    pub async fn dial(
+    pub(crate) async fn dial(
         &self,
         address: &str,
         lane: Lane,
@@ -100,7 +101,7 @@ impl Handshaker {
     }
 
     /// Performs the server side of TLS and the handshake on a newly accepted stream.
-    pub async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, Negotiated), Error> {
+    pub(crate) async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, Negotiated), Error> {
         stream.limit_unsent_bytes();
         let connected = async {
             if let Some(tls) = &self.auth.tls {
@@ -127,7 +128,7 @@ impl Handshaker {
 
     /// Sends one RPC to `address` over a temporary connection. A joining node uses this because it knows no
     /// node IDs yet.
-    pub async fn call_once(
+    pub(crate) async fn call_once(
         &self,
         address: &str,
         method: RpcMethod,
@@ -155,6 +156,6 @@ impl Handshaker {
     }
 }
 
-pub fn timeout_message(timeout: Duration) -> String {
+pub(crate) fn timeout_message(timeout: Duration) -> String {
     format!("no response within {timeout:?}")
 }

@@ -21,7 +21,7 @@ impl Default for LogRateLimiter {
 
 impl LogRateLimiter {
     /// Returns true if `reason` should be logged now, and if so suppresses it for the next minute.
-    pub fn should_log(&self, reason: &str, wall_ns: i64) -> bool {
+    pub(crate) fn should_log(&self, reason: &str, wall_ns: i64) -> bool {
         let (slot, now_ms) = (xxh3_64(reason.as_bytes()) as usize % SLOTS, wall_ns as u64 / 1_000_000);
         let is_due = now_ms.abs_diff(self.0.get(slot)) >= INTERVAL_MS;
         if is_due {

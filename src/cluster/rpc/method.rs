@@ -43,7 +43,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -85,11 +85,11 @@ impl RpcMethod {
         }
     }
 
-    pub fn from_number(number: u16) -> Option<Self> {
+    pub(crate) fn from_number(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|method| method.number() == number)
     }
 
-    pub fn priority(self) -> Priority {
+    pub(crate) fn priority(self) -> Priority {
         match self {
             Self::Raft
             | Self::Propose
@@ -108,7 +108,7 @@ impl RpcMethod {
     }
 
     /// Returns true if the method has no side effects. The server cancels it when the caller stops waiting.
-    pub fn is_read_only(self) -> bool {
+    pub(crate) fn is_read_only(self) -> bool {
         matches!(
             self,
             Self::ReadIndex

@@ -9,15 +9,15 @@
 //!
 //! This module must not know what a body contains, and uses no other part of `cluster`.
 
-pub mod auth;
-pub mod client;
-pub mod error;
-pub mod handshake;
-pub mod log_limit;
-pub mod method;
-pub mod peer;
-pub mod peers;
-pub mod server;
-pub mod service;
+pub(crate) mod auth;
+pub(crate) mod client;
+pub(crate) mod error;
+pub(crate) mod handshake;
+pub(crate) mod log_limit;
+pub(crate) mod method;
+pub(crate) mod peer;
+pub(crate) mod peers;
+pub(crate) mod server;
+pub(crate) mod service;
 #[cfg(all(test, feature = "sim"))]
 mod tests;

@@ -38,9 +38,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const STABLE_MS: u64 = 1_000;
 
 /// The current RPC address of each node.
-pub type Addresses = Rc<RefCell<BTreeMap<NodeId, String>>>;
+pub(crate) type Addresses = Rc<RefCell<BTreeMap<NodeId, String>>>;
 
-pub struct Peer {
+pub(crate) struct Peer {
     pub low_latency: Rc<Link>,
     pub bulk: Rc<Link>,
     pub latency: LatencyTracker,
@@ -48,7 +48,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub fn new(node: NodeId, handshaker: &Handshaker, addresses: &Addresses) -> Self {
+    pub(crate) fn new(node: NodeId, handshaker: &Handshaker, addresses: &Addresses) -> Self {
         let link = |lane| {
             let (state, is_dialing, is_refused, failures, changed, idle_since_ms) = Default::default();
             let (handshaker, addresses) = (handshaker.clone(), Rc::clone(addresses));
@@ -70,30 +70,30 @@ impl Peer {
     }
 
     /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
-    pub fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         self.low_latency.set_state(State::Idle);
         self.bulk.set_state(State::Idle);
     }
 
     /// Returns the connection for `method`. Methods with large responses use the bulk connection, so that
     /// they do not delay write acknowledgments.
-    pub fn link(&self, method: RpcMethod) -> &Rc<Link> {
+    pub(crate) fn link(&self, method: RpcMethod) -> &Rc<Link> {
         if method.priority() == Priority::Query { &self.bulk } else { &self.low_latency }
     }
 
     /// Records when the node became unreachable. Called on every housekeeping tick.
-    pub fn update_reachability(&self, now_ns: u64) {
+    pub(crate) fn update_reachability(&self, now_ns: u64) {
         let is_unreachable = self.state(now_ns) == NodeState::Unreachable;
         self.unreachable_since_ns
             .set(is_unreachable.then(|| self.unreachable_since_ns.get().unwrap_or(now_ns)));
     }
 
-    pub fn unreachable_for(&self, now_ns: u64) -> Duration {
+    pub(crate) fn unreachable_for(&self, now_ns: u64) -> Duration {
         let since = self.unreachable_since_ns.get().filter(|_| self.state(now_ns) == NodeState::Unreachable);
         Duration::from_nanos(since.map_or(0, |since| now_ns.saturating_sub(since)))
     }
 
-    pub fn state(&self, now_ns: u64) -> NodeState {
+    pub(crate) fn state(&self, now_ns: u64) -> NodeState {
         let started_ns = match &*self.low_latency.state.borrow() {
             State::Failing(_) => return NodeState::Unreachable,
             State::Open(client) if client.silent_ms() >= UNREACHABLE_AFTER_MS => {
@@ -113,7 +113,7 @@ impl Peer {
 
 /// Estimates the response time with the smoothing that TCP uses for round-trip times.
 #[derive(Default)]
-pub struct LatencyTracker {
+pub(crate) struct LatencyTracker {
     mean_ns: Cell<u64>,
     deviation_ns: Cell<u64>,
     /// The start time and unique ID of each in-flight RPC.
@@ -123,7 +123,7 @@ pub struct LatencyTracker {
 
 impl LatencyTracker {
     /// Registers an in-flight RPC.
-    pub fn begin(&self, now_ns: u64) -> InFlightRpc<'_> {
+    pub(crate) fn begin(&self, now_ns: u64) -> InFlightRpc<'_> {
         let entry = (now_ns, self.next_id.replace(self.next_id.get() + 1));
         self.in_flight.borrow_mut().insert(entry);
         InFlightRpc { tracker: self, entry }
@@ -150,13 +150,13 @@ impl LatencyTracker {
 }
 
 /// Keeps an RPC registered as in flight until dropped.
-pub struct InFlightRpc<'a> {
+pub(crate) struct InFlightRpc<'a> {
     tracker: &'a LatencyTracker,
     entry: (u64, u64),
 }
 
 impl InFlightRpc<'_> {
-    pub fn record_response(&self, now_ns: u64) {
+    pub(crate) fn record_response(&self, now_ns: u64) {
         self.tracker.record(now_ns.saturating_sub(self.entry.0));
     }
 }
@@ -168,7 +168,7 @@ impl Drop for InFlightRpc<'_> {
 }
 
 /// A lazily opened connection to a node.
-pub struct Link {
+pub(crate) struct Link {
     handshaker: Handshaker,
     addresses: Addresses,
     node: NodeId,
@@ -199,7 +199,7 @@ enum State {
 
 impl Link {
     /// Returns the connection, opening it if necessary. Fails immediately if the last attempt failed.
-    pub async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
+    pub(crate) async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
         loop {
             if self.open_client().is_none() && !matches!(&*self.state.borrow(), State::Failing(_)) {
                 self.open();
@@ -213,7 +213,7 @@ impl Link {
         }
     }
 
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         self.is_refused.get()
     }
 
@@ -312,7 +312,7 @@ impl Link {
 
     /// Sends pings, closes idle connections and reconnects. Called about once a second. `keep_alive` keeps
     /// the connection open even without RPCs.
-    pub fn tick(self: &Rc<Self>, keep_alive: bool) {
+    pub(crate) fn tick(self: &Rc<Self>, keep_alive: bool) {
         let (is_low_latency, now_ms) =
             (self.lane == Lane::LowLatency, self.handshaker.runtime.monotonic_ms());
         if let Some(client) = self.open_client() {

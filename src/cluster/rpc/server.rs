@@ -41,7 +41,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn start(handshaker: Handshaker, memory_bytes: u64, service: Rc<dyn Service>) -> Rc<Self> {
+    pub(crate) fn start(handshaker: Handshaker, memory_bytes: u64, service: Rc<dyn Service>) -> Rc<Self> {
         let (pending_handshakes, connections) = Default::default();
         let (shutdown_sender, shutdown) = flume::bounded(0);
         let shutdown_sender = RefCell::new(Some(shutdown_sender));
@@ -67,7 +67,7 @@ impl Server {
     }
 
     /// Accepts connections until [`Self::finish`] is called.
-    pub async fn accept<L: Listener>(self: Rc<Self>, listener: L) {
+    pub(crate) async fn accept<L: Listener>(self: Rc<Self>, listener: L) {
         let shutdown = async {
             let _ = self.shutdown.recv_async().await;
         };
@@ -94,7 +94,7 @@ impl Server {
     }
 
     /// Stops accepting connections and signals peers to send no new requests. In-flight requests complete.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         self.shutdown_sender.take();
         self.for_each_connection(server::Server::finish);
     }

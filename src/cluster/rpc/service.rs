@@ -10,7 +10,7 @@ use super::error::RpcError;
 use super::method::RpcMethod;
 
 /// Handles inbound RPCs on one core.
-pub trait Service: 'static {
+pub(crate) trait Service: 'static {
     /// Handles one RPC, and completes after sending the last chunk. For a read-only method, the future is
     /// dropped if the caller cancels.
     fn serve(

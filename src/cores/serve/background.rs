@@ -42,7 +42,7 @@ impl CompactionLogger {
 }
 
 /// Runs background steps one at a time until the store closes.
-pub async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
+pub(crate) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut logger = CompactionLogger::default();
     loop {
         log_field_corruption(&store);
@@ -69,7 +69,7 @@ pub async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     }
 }
 
-pub fn log_removal_notice(notice: RemovalNotice) {
+pub(crate) fn log_removal_notice(notice: RemovalNotice) {
     match notice {
         RemovalNotice::Failed(error) => tracing::warn!(%error, "failed to remove unused files; will retry"),
         RemovalNotice::ForeignFiles { directory } => {
@@ -84,7 +84,7 @@ pub fn log_removal_notice(notice: RemovalNotice) {
 }
 
 /// Logs corruption in the field type journal. The affected fields may be registered again with other types.
-pub fn log_field_corruption<D: Disk>(store: &Store<D>) {
+pub(crate) fn log_field_corruption<D: Disk>(store: &Store<D>) {
     for Corruption { file, offset, reason, .. } in store.take_field_corruptions() {
         tracing::error!(file, offset, reason, "field type journal is corrupt; some field types were lost");
     }

@@ -18,7 +18,7 @@ const PAUSE_FACTOR: u32 = 99;
 
 /// The state of a shard's digest on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DigestStatus {
+pub(crate) enum DigestStatus {
     /// The digest is not computed yet.
     Pending,
     /// The shard has no comparable digest, because it has writes or deletes that are not compacted yet.
@@ -49,7 +49,7 @@ impl BinaryCodec for DigestStatus {
 }
 
 /// Digests that were requested and have not been returned yet.
-pub type Digests = HashMap<ShardId, Result<DigestStatus>>;
+pub(crate) type Digests = HashMap<ShardId, Result<DigestStatus>>;
 
 impl<D: Disk> Server<D> {
     /// Returns a shard's digest, or starts computing it if no other is in progress. A result is returned only

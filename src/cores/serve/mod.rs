@@ -7,9 +7,9 @@
 //! Only this module and [`super::start`] access a [`Store`].
 
 mod background;
-pub mod digest;
-pub mod files;
-pub mod observer;
+pub(crate) mod digest;
+pub(crate) mod files;
+pub(crate) mod observer;
 mod server;
 mod services;
 
@@ -28,7 +28,7 @@ use super::message::Message;
 use super::{CoreRequest, Cores};
 
 pub(super) use background::{background, log_field_corruption, log_removal_notice};
-pub use server::Server;
+pub(crate) use server::Server;
 pub use services::NodeServices;
 
 /// Dispatches incoming messages. Never waits for anything except the mailbox.

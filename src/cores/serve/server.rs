@@ -36,7 +36,7 @@ const BUSY_VALUES_PER_SECOND: u64 = 500_000;
 const BUSY_WINDOW_NS: u64 = 400_000_000;
 
 /// Serves the requests addressed to one core.
-pub struct Server<D: Disk> {
+pub(crate) struct Server<D: Disk> {
     pub(super) store: Store<D>,
     pub(super) cores: Cores,
     /// Set only on core 0.
@@ -79,7 +79,7 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
 }
 
 impl<D: Disk> Server<D> {
-    pub fn new(
+    pub(crate) fn new(
         store: Store<D>,
         cores: Cores,
         meta: Option<MetaStore>,

@@ -12,7 +12,7 @@ use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::node_status::Topic;
 
-pub const PATH_PREFIX: &str = "/ui/api/";
+pub(crate) const PATH_PREFIX: &str = "/ui/api/";
 
 impl Http {
     pub(in crate::http) async fn console_api(

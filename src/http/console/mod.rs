@@ -15,9 +15,9 @@ use super::{Head, Http, reply};
 use crate::error::ApiError;
 
 /// The URL prefix of the console.
-pub const PATH_PREFIX: &str = "/ui/";
+pub(crate) const PATH_PREFIX: &str = "/ui/";
 
-pub use api::PATH_PREFIX as API;
+pub(crate) use api::PATH_PREFIX as API;
 
 /// The Content Security Policy. It allows only the console's own files and connections to this server.
 const POLICY: HeaderValue = HeaderValue::from_static(
@@ -57,7 +57,7 @@ static FILES: [File; 6] = [
 
 /// Returns whether the console serves `path`. `/` is served only to browsers; other clients get 404, as in
 /// InfluxDB.
-pub fn serves(path: &str, headers: &HeaderMap) -> bool {
+pub(crate) fn serves(path: &str, headers: &HeaderMap) -> bool {
     let accepts = |kind| {
         let value = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         value.is_some_and(|value| value.contains(kind))
@@ -66,7 +66,7 @@ pub fn serves(path: &str, headers: &HeaderMap) -> bool {
 }
 
 /// Returns the methods that a path of the console accepts. A query is posted, because it may hold a password.
-pub fn methods(path: &str) -> &'static [Method] {
+pub(crate) fn methods(path: &str) -> &'static [Method] {
     match path.strip_prefix(API) {
         Some("parse") => &[Method::POST],
         _ => &[Method::GET, Method::HEAD],

@@ -3,13 +3,13 @@
 
 /// `prometheus.WriteRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct WriteRequest {
+pub(crate) struct WriteRequest {
     #[prost(message, repeated, tag = "1")]
     pub timeseries: Vec<TimeSeries>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct TimeSeries {
+pub(crate) struct TimeSeries {
     #[prost(message, repeated, tag = "1")]
     pub labels: Vec<Label>,
     #[prost(message, repeated, tag = "2")]
@@ -20,7 +20,7 @@ pub struct TimeSeries {
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
-pub struct Label {
+pub(crate) struct Label {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "2")]
@@ -28,7 +28,7 @@ pub struct Label {
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Sample {
+pub(crate) struct Sample {
     #[prost(double, tag = "1")]
     pub value: f64,
     /// In milliseconds.
@@ -38,13 +38,13 @@ pub struct Sample {
 
 /// `prometheus.ReadRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ReadRequest {
+pub(crate) struct ReadRequest {
     #[prost(message, repeated, tag = "1")]
     pub queries: Vec<Query>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Query {
+pub(crate) struct Query {
     /// In milliseconds, inclusive.
     #[prost(int64, tag = "1")]
     pub start_timestamp_ms: i64,
@@ -56,7 +56,7 @@ pub struct Query {
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct LabelMatcher {
+pub(crate) struct LabelMatcher {
     #[prost(enumeration = "MatcherKind", tag = "1")]
     pub kind: i32,
     #[prost(string, tag = "2")]
@@ -66,7 +66,7 @@ pub struct LabelMatcher {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
-pub enum MatcherKind {
+pub(crate) enum MatcherKind {
     Equal = 0,
     NotEqual = 1,
     Matches = 2,
@@ -75,13 +75,13 @@ pub enum MatcherKind {
 
 /// `prometheus.ReadResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ReadResponse {
+pub(crate) struct ReadResponse {
     #[prost(message, repeated, tag = "1")]
     pub results: Vec<QueryResult>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct QueryResult {
+pub(crate) struct QueryResult {
     #[prost(message, repeated, tag = "1")]
     pub timeseries: Vec<TimeSeries>,
 }

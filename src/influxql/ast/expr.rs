@@ -97,7 +97,7 @@ pub enum DataType {
 
 impl BinaryOp {
     /// Returns the precedence, from 1 (`OR`) to 5 (`*`). Higher values bind tighter.
-    pub fn precedence(self) -> u8 {
+    pub(crate) fn precedence(self) -> u8 {
         match self {
             Self::Or => 1,
             Self::And => 2,
@@ -118,7 +118,7 @@ impl BinaryOp {
         self.precedence() == 3
     }
 
-    pub fn is_regex(self) -> bool {
+    pub(crate) fn is_regex(self) -> bool {
         matches!(self, Self::Matches | Self::NotMatches)
     }
 
@@ -149,7 +149,7 @@ impl BinaryOp {
 
 impl DataType {
     /// Returns the type's spelling after `::`.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Float => "float",
             Self::Integer => "integer",

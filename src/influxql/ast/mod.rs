@@ -15,9 +15,9 @@ use std::sync::Arc;
 pub use expr::*;
 
 /// Deepest nesting of expressions and subqueries the parser accepts.
-pub const DEPTH_MAX: usize = 100;
+pub(crate) const DEPTH_MAX: usize = 100;
 /// Maximum number of expression nodes in a query.
-pub const NODES_MAX: usize = 100_000;
+pub(crate) const NODES_MAX: usize = 100_000;
 
 /// A parsed query: a list of semicolon-separated statements.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -413,7 +413,7 @@ pub enum SubscriptionMode {
 }
 
 impl SubscriptionMode {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::All => "ALL",
             Self::Any => "ANY",
@@ -432,7 +432,7 @@ pub enum Privilege {
 
 impl Privilege {
     /// Returns the name used in SHOW GRANTS and error messages.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::None => "NO PRIVILEGES",
             Self::Read => "READ",

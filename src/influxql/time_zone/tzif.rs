@@ -20,7 +20,7 @@ pub struct ZoneRules {
 
 impl ZoneRules {
     /// Parses a TZif file. Returns `None` if it is invalid or unsupported.
-    pub fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let (_, rest) = DataBlock::parse(bytes, 4)?;
         let (block, footer) = DataBlock::parse(rest, 8)?;
         let type_offset = |at: u8| {
@@ -39,11 +39,11 @@ impl ZoneRules {
     }
 
     #[cfg(test)]
-    pub fn from_footer(rule: &str) -> Option<Self> {
+    pub(crate) fn from_footer(rule: &str) -> Option<Self> {
         Some(Self { initial_offset: 0, transitions: Vec::new(), recurring: Some(PosixTz::parse(rule)?) })
     }
 
-    pub fn offset_at(&self, time: i64) -> i64 {
+    pub(crate) fn offset_at(&self, time: i64) -> i64 {
         let passed = self.transitions.partition_point(|(at, _)| *at <= time);
         match (&self.recurring, passed.checked_sub(1)) {
             (Some(recurring), _) if passed == self.transitions.len() => recurring.offset_at(time),

@@ -18,7 +18,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 type FileStamp = Option<(SystemTime, u64)>;
 
 /// Watches the auth file for one listener on one core. Checks happen only when datagrams arrive.
-pub struct AuthFile {
+pub(crate) struct AuthFile {
     path: String,
     /// The stamp at the last read. `None` before the first check, which always reads the file.
     last_stamp: RefCell<Option<FileStamp>>,
@@ -26,7 +26,7 @@ pub struct AuthFile {
 }
 
 impl AuthFile {
-    pub fn new(path: &str) -> Self {
+    pub(crate) fn new(path: &str) -> Self {
         Self { path: path.to_owned(), last_stamp: RefCell::default(), next_check_ns: Cell::default() }
     }
 
@@ -34,7 +34,7 @@ impl AuthFile {
     ///
     /// If the file is unreadable or invalid, logs a warning and returns an empty set. Checks at most once per
     /// second, on the offload thread.
-    pub async fn reload_if_changed(&self, runtime: &Runtime) -> Option<Users> {
+    pub(crate) async fn reload_if_changed(&self, runtime: &Runtime) -> Option<Users> {
         let now = runtime.monotonic_ns();
         if now < self.next_check_ns.get() {
             return None;

@@ -32,8 +32,8 @@ use super::batch::{Batcher, add};
 use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
 
-pub mod auth_file;
-pub mod protection;
+pub(crate) mod auth_file;
+pub(crate) mod protection;
 
 /// The delay after a failed receive, so that a broken socket does not keep a core busy.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -50,11 +50,11 @@ const LOGGED_TYPES_MAX: usize = 100;
 
 /// The data source names of each type, from `types.db`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TypesDb(HashMap<ByteString, Vec<ByteString>>);
+pub(crate) struct TypesDb(HashMap<ByteString, Vec<ByteString>>);
 
 impl TypesDb {
     /// Adds the entries of a `types.db` file: `type  name:KIND:min:max, name:KIND:min:max`.
-    pub fn add(&mut self, text: &str) {
+    pub(crate) fn add(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let Some((name, sources)) = line.split_once(char::is_whitespace) else { continue };
             let names = sources.split([',', ' ', '\t']).filter(|source| !source.is_empty());
@@ -77,7 +77,7 @@ fn name_by_position(at: usize, count: usize) -> ByteString {
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
-pub struct CollectdCounters {
+pub(crate) struct CollectdCounters {
     pub points: Cell<u64>,
     pub bytes: Cell<u64>,
     pub datagrams_bad: Cell<u64>,
@@ -87,7 +87,7 @@ pub struct CollectdCounters {
 
 /// The parsing and security settings of a listener.
 #[derive(Clone, Default)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub types: TypesDb,
     /// If true, all values of a part become fields of a single point.
     pub join_values: bool,
@@ -95,7 +95,7 @@ pub struct Settings {
 }
 
 /// The per-core state of a collectd listener.
-pub struct CollectdInput {
+pub(crate) struct CollectdInput {
     pub settings: RefCell<Settings>,
     /// The source of the users in `settings`.
     pub auth_file: AuthFile,
@@ -109,7 +109,7 @@ pub struct CollectdInput {
 
 impl CollectdInput {
     /// Receives datagrams until shutdown.
-    pub async fn receive<S: DatagramSource>(&self, source: S) {
+    pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
         let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
         while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
             match received {

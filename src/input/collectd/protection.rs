@@ -22,7 +22,7 @@ use ring::{digest, hmac};
 
 /// A collectd security level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SecurityLevel {
+pub(crate) enum SecurityLevel {
     #[default]
     None,
     Sign,
@@ -31,7 +31,7 @@ pub enum SecurityLevel {
 
 impl SecurityLevel {
     /// Parses a `security-level` value.
-    pub fn from_token(token: &str) -> Option<Self> {
+    pub(crate) fn from_token(token: &str) -> Option<Self> {
         match token {
             "none" => Some(Self::None),
             "sign" => Some(Self::Sign),
@@ -43,7 +43,7 @@ impl SecurityLevel {
 
 /// The security requirements of a listener.
 #[derive(Clone, Default)]
-pub struct SecurityPolicy {
+pub(crate) struct SecurityPolicy {
     /// Data below this level is dropped.
     pub level: SecurityLevel,
     pub users: Users,
@@ -51,7 +51,7 @@ pub struct SecurityPolicy {
 
 /// The users of an `AuthFile` and their derived keys. Does not implement `Debug` because the keys are secret.
 #[derive(Clone, Default)]
-pub struct Users(HashMap<Vec<u8>, Keys>);
+pub(crate) struct Users(HashMap<Vec<u8>, Keys>);
 
 #[derive(Clone)]
 struct Keys {
@@ -67,7 +67,7 @@ impl Users {
     ///
     /// Fails if a line is malformed or the file has no users. The error gives the line number but not the
     /// content, which may include a password.
-    pub fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
         let mut users = HashMap::new();
         for (at, line) in text.split(|byte| *byte == b'\n').enumerate() {
             let line = line.trim_ascii();
@@ -91,7 +91,7 @@ impl Users {
 
     /// Returns true if `signature`, the body of a signature part, is a known user's valid signature of
     /// `rest`.
-    pub fn verify_signature(&self, signature: &[u8], rest: &[u8]) -> bool {
+    pub(crate) fn verify_signature(&self, signature: &[u8], rest: &[u8]) -> bool {
         let Some((mac, user)) = signature.split_first_chunk::<32>() else { return false };
         let Some(keys) = self.0.get(user) else { return false };
         // Compares in constant time.
@@ -100,7 +100,7 @@ impl Users {
 
     /// Decrypts the body of an encrypted part and returns the nested parts. Returns `None` if the body is
     /// truncated, the user is unknown, or the checksum does not match.
-    pub fn decrypt(&self, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn decrypt(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (length, rest) = body.split_first_chunk::<2>()?;
         let (user, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         let (iv, encrypted) = rest.split_first_chunk::<16>()?;

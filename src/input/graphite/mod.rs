@@ -4,7 +4,7 @@
 //! timestamp is in seconds and may have a fraction; if it is -1 or missing, the current time is used. Invalid
 //! lines are counted and recorded, and do not close the connection.
 
-pub mod template;
+pub(crate) mod template;
 
 use std::cell::Cell;
 use std::io;
@@ -34,7 +34,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
-pub struct GraphiteCounters {
+pub(crate) struct GraphiteCounters {
     pub points: Cell<u64>,
     pub bytes: Cell<u64>,
     pub points_bad: Cell<u64>,
@@ -44,7 +44,7 @@ pub struct GraphiteCounters {
 }
 
 /// The per-core state of a Graphite listener.
-pub struct GraphiteInput {
+pub(crate) struct GraphiteInput {
     pub templates: Templates,
     pub batches: Rc<Batcher>,
     pub runtime: Runtime,
@@ -64,7 +64,7 @@ enum ParsedLine {
 
 impl GraphiteInput {
     /// Serves a connection until it closes or the server shuts down.
-    pub async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
+    pub(crate) async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
         add(&self.counters.connections_open_now, 1);
         let result = self.read(&mut stream).await;
@@ -92,7 +92,7 @@ impl GraphiteInput {
     }
 
     /// Receives datagrams until shutdown.
-    pub async fn receive<S: DatagramSource>(&self, source: S) {
+    pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
         let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
         while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
             match received {

@@ -23,7 +23,7 @@ struct Template {
 
 /// All templates of a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Templates {
+pub(crate) struct Templates {
     templates: Vec<Template>,
     filters: FilterNode,
     /// The index of the template without a filter.
@@ -45,7 +45,7 @@ struct FilterNode {
 
 /// The measurement, field and tags extracted from a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ParsedPath {
+pub(crate) struct ParsedPath {
     pub measurement: Vec<u8>,
     pub field: Vec<u8>,
     pub tags: Tags,
@@ -62,7 +62,7 @@ fn parse_tags(text: &str) -> Option<Tags> {
 
 impl Templates {
     /// Parses the `templates`, `tags` and `separator` settings. The error is a message for the user.
-    pub fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, String> {
+    pub(crate) fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, String> {
         let mut parsed: Vec<Template> = Vec::new();
         for (position, text) in templates.iter().enumerate() {
             let template = Template::parse(text)?;
@@ -87,7 +87,7 @@ impl Templates {
     }
 
     /// Applies the matching template to a path.
-    pub fn apply(&self, path: &[u8]) -> ParsedPath {
+    pub(crate) fn apply(&self, path: &[u8]) -> ParsedPath {
         let parts: Vec<&[u8]> = path.split(|byte| *byte == b'.').collect();
         let mut parsed = ParsedPath { measurement: Vec::new(), field: Vec::new(), tags: self.tags.clone() };
         if let Some(position) = self.filters.find(&parts).or(self.default) {

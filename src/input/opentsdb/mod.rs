@@ -34,7 +34,7 @@ const READ_BYTES: usize = 16 << 10;
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
-pub struct OpenTsdbCounters {
+pub(crate) struct OpenTsdbCounters {
     pub http_connections: Cell<u64>,
     pub telnet_connections: Cell<u64>,
     pub telnet_connections_open_now: Cell<u64>,
@@ -49,7 +49,7 @@ pub struct OpenTsdbCounters {
 }
 
 /// The per-core state of an OpenTSDB listener.
-pub struct OpenTsdbInput<B> {
+pub(crate) struct OpenTsdbInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -90,7 +90,7 @@ impl fmt::Display for PutError {
 
 impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// Serves a connection until it closes or the server shuts down.
-    pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
+    pub(crate) async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
         let (mut reader, mut prefix) = (self.shutdown.reader(), vec![0; READ_BYTES]);
         let count = reader.read(&mut stream, &mut prefix).await?;
         prefix.truncate(count);

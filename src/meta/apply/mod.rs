@@ -20,7 +20,7 @@ use super::error::MetaError;
 use super::shard_group;
 
 /// Name of the retention policy that is created with a new database.
-pub const DEFAULT_POLICY_NAME: &str = "autogen";
+pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
 const DEFAULT_REPLICAS_MAX: u32 = 3;
 

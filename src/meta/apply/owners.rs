@@ -11,7 +11,7 @@ use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
 
-pub fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
+pub(crate) fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
     if data.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
     }
@@ -51,7 +51,7 @@ pub fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaEr
 
 /// Adds owners to under-replicated shards. Picks the node with the fewest shards of the group, then the
 /// lowest id.
-pub fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
+pub(crate) fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
     let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     let epoch = data.index;
     for_each_live_group(data, |replicas, group| {
@@ -100,7 +100,7 @@ pub fn needs_owners(data: &ClusterMeta, unreachable: &[NodeId]) -> bool {
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if writes now go to different nodes.
-pub fn finish_copy(data: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+pub(crate) fn finish_copy(data: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = data.index;
     for_each_live_group(data, |_, group| {
         let is_joining_owner = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
@@ -147,7 +147,7 @@ pub(super) mod tests {
     use crate::Command;
     use crate::apply::apply;
 
-    pub fn add_node(data: &mut ClusterMeta, id: u64) {
+    pub(crate) fn add_node(data: &mut ClusterMeta, id: u64) {
         let node = Command::SetNode {
             id: NodeId(id),
             http_address: String::new(),
@@ -160,7 +160,7 @@ pub(super) mod tests {
     }
 
     /// Builds a cluster of `nodes` nodes with one shard group and a replication factor of 2.
-    pub fn cluster(nodes: u64) -> ClusterMeta {
+    pub(crate) fn cluster(nodes: u64) -> ClusterMeta {
         let mut data = ClusterMeta::default();
         (1..=nodes).for_each(|id| add_node(&mut data, id));
         let spec = crate::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
@@ -178,7 +178,7 @@ pub(super) mod tests {
         data
     }
 
-    pub fn owners(data: &ClusterMeta) -> Vec<Vec<(u64, OwnerState)>> {
+    pub(crate) fn owners(data: &ClusterMeta) -> Vec<Vec<(u64, OwnerState)>> {
         let shard_owners =
             |shard: &ShardInfo| shard.owners.iter().map(|owner| (owner.node.0, owner.state)).collect();
         data.live_shards().map(|(_, shard)| shard_owners(shard)).collect()

@@ -68,7 +68,7 @@ fn is_uneven(shard_counts: &BTreeMap<NodeId, usize>) -> bool {
 }
 
 /// Starts `moves`, skipping any that are no longer possible.
-pub fn move_shards(data: &mut ClusterMeta, moves: &[ShardMove]) -> Outcome {
+pub(crate) fn move_shards(data: &mut ClusterMeta, moves: &[ShardMove]) -> Outcome {
     let epoch = data.index;
     for ShardMove { group, shard, from, to } in moves {
         if data.node(*to).is_none_or(|node| !node.is_data) {
@@ -106,7 +106,7 @@ pub fn removable_owners(data: &ClusterMeta, index: u64) -> Vec<(ShardGroupId, Sh
     all.collect()
 }
 
-pub fn finish_moves(data: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, NodeId)]) -> Outcome {
+pub(crate) fn finish_moves(data: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, NodeId)]) -> Outcome {
     for (group, shard, node) in owners {
         remove_owner(data, *group, *shard, *node, OwnerState::Leaving);
     }
@@ -114,7 +114,12 @@ pub fn finish_moves(data: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, No
 }
 
 /// Removes a corrupt replica. The leader later assigns a new owner to the shard.
-pub fn drop_replica(data: &mut ClusterMeta, group: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+pub(crate) fn drop_replica(
+    data: &mut ClusterMeta,
+    group: ShardGroupId,
+    shard: ShardId,
+    node: NodeId,
+) -> Outcome {
     remove_owner(data, group, shard, node, OwnerState::Serving);
     Outcome::default()
 }

@@ -10,7 +10,7 @@ use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId
 use super::super::data::*;
 use super::super::shard_group::assign_slots;
 
-pub struct State {
+pub(crate) struct State {
     index: u64,
     cluster_id: u64,
     nodes: Vec<NodeInfo>,

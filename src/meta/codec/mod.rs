@@ -172,7 +172,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns most kinds of commands, in an order in which all of them succeed.
-    pub fn commands() -> Vec<Command> {
+    pub(crate) fn commands() -> Vec<Command> {
         let string = |string: &str| string.to_owned();
         let spec = RetentionPolicySpec {
             name: string("rp"),

@@ -48,7 +48,7 @@ const MESSAGES_IN_FLIGHT: usize = 32;
 const UNCOMMITTED_BYTES: u64 = 1024 * 1024;
 
 /// A request to the driver.
-pub enum Input {
+pub(crate) enum Input {
     Propose {
         command: Command,
         reply: flume::Sender<ProposalResult>,
@@ -71,7 +71,7 @@ struct DeliveryReport {
 }
 
 /// The Raft driver. Each process has one, on core 0.
-pub struct Driver<D: Disk> {
+pub(crate) struct Driver<D: Disk> {
     pub(super) raw: RawNode<Log>,
     store: Store<D>,
     pub(super) state_machine: StateMachine,
@@ -139,7 +139,7 @@ fn unsupported_format(detail: &str) -> Error {
 
 impl<D: Disk> Driver<D> {
     /// Creates the driver and applies the entries that are known to be committed.
-    pub fn new(
+    pub(crate) fn new(
         store: Store<D>,
         state: SnapshotState,
         mut log: Log,
@@ -182,7 +182,7 @@ impl<D: Disk> Driver<D> {
         Ok(driver)
     }
 
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         while self.receive().await {
             self.tick();
             self.send_proposals();

@@ -10,7 +10,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The Raft library's storage, owned by the [`super::Driver`]. It holds only durable entries.
 #[derive(Default)]
-pub struct Log {
+pub(crate) struct Log {
     pub hard_state: HardState,
     /// The configuration that the library starts from. The library tracks later changes itself.
     pub members: ConfState,
@@ -25,29 +25,29 @@ pub struct Log {
 
 impl Log {
     /// Creates an empty log that continues after `index` and `term`.
-    pub fn after(index: u64, term: u64, members: ConfState) -> Self {
+    pub(crate) fn after(index: u64, term: u64, members: ConfState) -> Self {
         let mut log = Self { base: (index, term), members, ..Self::default() };
         (log.hard_state.term, log.hard_state.commit) = (term, index);
         log
     }
 
-    pub fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.base.0 + self.entries.len() as u64
     }
 
     /// Returns the index and term just before the first entry.
-    pub fn base(&self) -> (u64, u64) {
+    pub(crate) fn base(&self) -> (u64, u64) {
         self.base
     }
 
-    pub fn all(&self) -> &[Entry] {
+    pub(crate) fn all(&self) -> &[Entry] {
         &self.entries
     }
 
     /// Appends entries, first truncating any existing ones at or after their first index. Returns `false` if
     /// they are not contiguous with the log.
     #[must_use]
-    pub fn append(&mut self, entries: &[Entry]) -> bool {
+    pub(crate) fn append(&mut self, entries: &[Entry]) -> bool {
         let Some(first) = entries.first() else { return true };
         if first.index <= self.base.0 || first.index > self.last() + 1 {
             return false;
@@ -58,7 +58,7 @@ impl Log {
     }
 
     /// Discards the entries up to and including `index`.
-    pub fn compact(&mut self, index: u64) {
+    pub(crate) fn compact(&mut self, index: u64) {
         let count = (index.saturating_sub(self.base.0) as usize).min(self.entries.len());
         if let Some(last) = self.entries.drain(..count).next_back() {
             self.base = (last.index, last.term);
@@ -67,7 +67,7 @@ impl Log {
 
     /// Returns the index to compact to so that at most `count` entries and `bytes` bytes remain at or before
     /// `index`.
-    pub fn compaction_index(&self, index: u64, count: usize, mut bytes: usize) -> u64 {
+    pub(crate) fn compaction_index(&self, index: u64, count: usize, mut bytes: usize) -> u64 {
         let applied = index.saturating_sub(self.base.0) as usize;
         let mut retained = 0;
         for entry in self.entries[..applied.min(self.entries.len())].iter().rev().take(count) {

@@ -26,7 +26,7 @@ const PROMOTION_LAG_MAX: u64 = 20;
 
 /// A node as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer {
+pub(crate) struct Peer {
     pub member: u64,
     pub node: NodeId,
     pub is_meta: bool,
@@ -37,7 +37,7 @@ pub struct Peer {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum MembershipAction {
+pub(crate) enum MembershipAction {
     Nothing,
     Change(Vec<MemberChange>),
     /// The leader itself must be demoted, so it has to transfer leadership first.
@@ -46,7 +46,7 @@ pub enum MembershipAction {
 
 impl<D: Disk> Driver<D> {
     /// Proposes the next membership change if a check is due. Only the leader calls this.
-    pub fn change_members(&mut self, now_ns: u64) {
+    pub(crate) fn change_members(&mut self, now_ns: u64) {
         let is_due = now_ns >= self.last_membership_check_ns + CHECK_INTERVAL.as_nanos() as u64;
         if !is_due || self.raw.raft.has_pending_conf() || self.raw.raft.lead_transferee.is_some() {
             return;
@@ -93,7 +93,7 @@ impl<D: Disk> Driver<D> {
 }
 
 /// Returns the next membership change for `leader` to make. `peers` lists all nodes, sorted by id.
-pub fn next_action(
+pub(crate) fn next_action(
     members: &ConfState,
     peers: &[Peer],
     leader: u64,

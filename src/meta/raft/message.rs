@@ -26,7 +26,7 @@ const KINDS: [MessageType; 10] = [
 const IS_REJECTED: u8 = 1;
 const HAS_SNAPSHOT: u8 = 2;
 
-pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
+pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.push(match entry.get_entry_type() {
         EntryType::EntryNormal => 0,
         EntryType::EntryConfChange => 1,
@@ -37,7 +37,7 @@ pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
     entry.context.to_vec().put(out);
 }
 
-pub fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
+pub(crate) fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
     let mut entry = Entry::default();
     entry.set_entry_type(match take_byte(bytes)? {
         0 => EntryType::EntryNormal,
@@ -51,13 +51,13 @@ pub fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
     Ok(entry)
 }
 
-pub fn encode_entries(out: &mut Vec<u8>, entries: &[Entry]) {
+pub(crate) fn encode_entries(out: &mut Vec<u8>, entries: &[Entry]) {
     (entries.len() as u64).put(out);
     entries.iter().for_each(|entry| encode_entry(out, entry));
 }
 
 /// Decodes a list of entries and checks that they are consecutive.
-pub fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
+pub(crate) fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
     let count = u64::take(bytes)?;
     if count > bytes.len() as u64 {
         return Err(Malformed("invalid entry count"));
@@ -68,19 +68,19 @@ pub fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
     if entries.windows(2).all(is_consecutive) { Ok(entries) } else { Err(Malformed("entries out of order")) }
 }
 
-pub fn encode_hard_state(out: &mut Vec<u8>, state: &HardState) {
+pub(crate) fn encode_hard_state(out: &mut Vec<u8>, state: &HardState) {
     state.term.put(out);
     state.vote.put(out);
     state.commit.put(out);
 }
 
-pub fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, Malformed> {
+pub(crate) fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, Malformed> {
     let (term, vote, commit) =
         (BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?);
     Ok(HardState { term, vote, commit, ..HardState::default() })
 }
 
-pub fn encode_configuration(out: &mut Vec<u8>, members: &ConfState) {
+pub(crate) fn encode_configuration(out: &mut Vec<u8>, members: &ConfState) {
     for list in [&members.voters, &members.learners, &members.voters_outgoing, &members.learners_next] {
         list.to_vec().put(out);
     }
@@ -88,7 +88,7 @@ pub fn encode_configuration(out: &mut Vec<u8>, members: &ConfState) {
 }
 
 /// Decodes and validates a configuration. It is empty on a node that has not joined yet.
-pub fn decode_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
+pub(crate) fn decode_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
     let members = ConfState {
         voters: decode_members(bytes)?,
         learners: decode_members(bytes)?,
@@ -168,7 +168,7 @@ pub fn encode_message(message: &Message) -> Option<Vec<u8>> {
 }
 
 /// Decodes and validates a message addressed to the member `recipient`.
-pub fn decode_message(bytes: &[u8], recipient: u64) -> Result<Message, Malformed> {
+pub(crate) fn decode_message(bytes: &[u8], recipient: u64) -> Result<Message, Malformed> {
     let bytes = &mut &*bytes;
     let mut message = Message::default();
     let kind = *KINDS.get(usize::from(take_byte(bytes)?)).ok_or(Malformed("invalid message type"))?;

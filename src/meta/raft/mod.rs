@@ -6,11 +6,11 @@
 //! the result when it applies the entry from its own log. Duplicate entries are ignored.
 
 mod driver;
-pub mod log;
+pub(crate) mod log;
 mod members;
 pub mod message;
 mod proposals;
-pub mod state_machine;
+pub(crate) mod state_machine;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

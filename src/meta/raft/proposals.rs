@@ -17,7 +17,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The pending proposals of a [`super::driver::Driver`].
-pub struct Proposals {
+pub(crate) struct Proposals {
     /// Random id of this incarnation of the node.
     proposer: u64,
     last_sequence: u64,
@@ -33,15 +33,15 @@ struct PendingProposal {
 }
 
 impl Proposals {
-    pub fn new(proposer: u64) -> Self {
+    pub(crate) fn new(proposer: u64) -> Self {
         Self { proposer, last_sequence: 0, pending: BTreeMap::new() }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    pub fn add(&mut self, command: Command, reply: flume::Sender<ProposalResult>, now_ns: u64) {
+    pub(crate) fn add(&mut self, command: Command, reply: flume::Sender<ProposalResult>, now_ns: u64) {
         self.insert(PendingProposal { command, reply, since_ns: now_ns, last_sent: None });
     }
 
@@ -52,7 +52,13 @@ impl Proposals {
 
     /// Passes each proposal that is not in flight to `send`, until it returns `false`. On the leader, an
     /// accepted proposal stays in flight for the rest of the term.
-    pub fn send(&mut self, term: u64, is_leader: bool, now_ns: u64, mut send: impl FnMut(Vec<u8>) -> bool) {
+    pub(crate) fn send(
+        &mut self,
+        term: u64,
+        is_leader: bool,
+        now_ns: u64,
+        mut send: impl FnMut(Vec<u8>) -> bool,
+    ) {
         for (&sequence, pending) in &mut self.pending {
             let is_in_flight = pending.last_sent.is_some_and(|(sent_term, sent_ns)| {
                 sent_term == term && (is_leader || now_ns < sent_ns + RESEND_INTERVAL.as_nanos() as u64)
@@ -70,7 +76,7 @@ impl Proposals {
     }
 
     /// Replies to the caller if this node made the proposal.
-    pub fn complete(&mut self, id: ProposalId, result: ProposalResult) {
+    pub(crate) fn complete(&mut self, id: ProposalId, result: ProposalResult) {
         if id.proposer == self.proposer
             && let Some(pending) = self.pending.remove(&id.sequence)
         {
@@ -81,7 +87,7 @@ impl Proposals {
 
     /// Completes the proposals that an installed snapshot covers. The snapshot records only their ids and
     /// whether they succeeded.
-    pub fn resolve_from_snapshot(&mut self, state_machine: &StateMachine) {
+    pub(crate) fn resolve_from_snapshot(&mut self, state_machine: &StateMachine) {
         for (sequence, mut pending) in std::mem::take(&mut self.pending) {
             let committed = state_machine.find_committed(ProposalId { proposer: self.proposer, sequence });
             match committed.map(|committed| committed.outcome) {
@@ -103,7 +109,7 @@ impl Proposals {
     }
 
     /// Fails the proposals that have timed out.
-    pub fn expire(&mut self, now_ns: u64) {
+    pub(crate) fn expire(&mut self, now_ns: u64) {
         let oldest_ns = now_ns.saturating_sub(PROPOSAL_TIMEOUT.as_nanos() as u64);
         self.pending.retain(|_, pending| {
             if pending.since_ns < oldest_ns {
@@ -114,7 +120,7 @@ impl Proposals {
         });
     }
 
-    pub fn fail_all(&mut self, error: &Error) {
+    pub(crate) fn fail_all(&mut self, error: &Error) {
         for pending in std::mem::take(&mut self.pending).into_values() {
             let _ = pending.reply.send(ProposalResult::unavailable(error));
         }

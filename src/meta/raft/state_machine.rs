@@ -21,7 +21,7 @@ const DEDUP_WINDOW: usize = 4_096;
 
 /// Uniquely identifies a proposal by its proposer and a sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ProposalId {
+pub(crate) struct ProposalId {
     /// Random value, chosen at each startup of the proposing node.
     pub proposer: u64,
     pub sequence: u64,
@@ -29,14 +29,14 @@ pub struct ProposalId {
 
 /// The payload of a normal log entry.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Proposal {
+pub(crate) struct Proposal {
     pub id: ProposalId,
     pub command: Command,
 }
 
 /// The recorded outcome of a committed proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CommittedProposal {
+pub(crate) struct CommittedProposal {
     id: ProposalId,
     /// The [`Outcome::id`], or `None` if the command was rejected.
     pub outcome: Option<u64>,
@@ -47,7 +47,7 @@ binary_struct!(Proposal { id, command });
 binary_struct!(CommittedProposal { id, outcome });
 
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     pub data: Arc<ClusterMeta>,
     /// Pairs of Raft member id and node id.
     pub nodes: Vec<(u64, NodeId)>,
@@ -55,11 +55,11 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    pub fn new(data: ClusterMeta, nodes: Vec<(u64, NodeId)>) -> Self {
+    pub(crate) fn new(data: ClusterMeta, nodes: Vec<(u64, NodeId)>) -> Self {
         Self { data: Arc::new(data), nodes, committed: VecDeque::new() }
     }
 
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.nodes.put(&mut out);
         self.committed.iter().copied().collect::<Vec<_>>().put(&mut out);
@@ -67,19 +67,23 @@ impl StateMachine {
         out
     }
 
-    pub fn from_bytes(mut bytes: &[u8]) -> Result<Self, Malformed> {
+    pub(crate) fn from_bytes(mut bytes: &[u8]) -> Result<Self, Malformed> {
         let nodes = BinaryCodec::take(&mut bytes)?;
         let committed: Vec<CommittedProposal> = BinaryCodec::take(&mut bytes)?;
         Ok(Self { nodes, committed: committed.into(), data: Arc::new(decode_data(bytes)?) })
     }
 
     /// Looks up a committed proposal that is still in the deduplication window.
-    pub fn find_committed(&self, id: ProposalId) -> Option<CommittedProposal> {
+    pub(crate) fn find_committed(&self, id: ProposalId) -> Option<CommittedProposal> {
         self.committed.iter().rev().find(|committed| committed.id == id).copied()
     }
 
     /// Applies the proposal at log index `index`. Returns `None` if it is a duplicate.
-    pub fn apply_proposal(&mut self, index: u64, proposal: &Proposal) -> Option<Result<Outcome, MetaError>> {
+    pub(crate) fn apply_proposal(
+        &mut self,
+        index: u64,
+        proposal: &Proposal,
+    ) -> Option<Result<Outcome, MetaError>> {
         if self.find_committed(proposal.id).is_some() {
             return None;
         }
@@ -97,12 +101,12 @@ impl StateMachine {
         Some(outcome)
     }
 
-    pub fn node_of(&self, member: u64) -> Option<NodeId> {
+    pub(crate) fn node_of(&self, member: u64) -> Option<NodeId> {
         self.nodes.iter().find(|(id, _)| *id == member).map(|(_, node)| *node)
     }
 
     /// Records the node ids of new members and removes those of former members.
-    pub fn update_members(&mut self, changes: &[MemberChange], members: &ConfState) {
+    pub(crate) fn update_members(&mut self, changes: &[MemberChange], members: &ConfState) {
         for change in changes {
             if self.node_of(change.member).is_none() {
                 self.nodes.push((change.member, change.node));
@@ -115,7 +119,7 @@ impl StateMachine {
 
 /// A member's role after a configuration change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberRole {
+pub(crate) enum MemberRole {
     Voter,
     Learner,
     Removed,
@@ -123,7 +127,7 @@ pub enum MemberRole {
 
 /// One membership change, as stored in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemberChange {
+pub(crate) struct MemberChange {
     pub member: u64,
     pub node: NodeId,
     pub role: MemberRole,
@@ -148,12 +152,12 @@ binary_struct!(MemberChange { member, node, role });
 
 /// Decodes the changes in an entry's context. The context is empty when the library leaves a joint
 /// configuration.
-pub fn decode_changes(context: &[u8]) -> Result<Vec<MemberChange>, Malformed> {
+pub(crate) fn decode_changes(context: &[u8]) -> Result<Vec<MemberChange>, Malformed> {
     if context.is_empty() { Ok(Vec::new()) } else { binary::decode_exact(context) }
 }
 
 /// Converts membership changes to the Raft library's type.
-pub fn to_conf_change(changes: &[MemberChange]) -> ConfChangeV2 {
+pub(crate) fn to_conf_change(changes: &[MemberChange]) -> ConfChangeV2 {
     let mut conf_change = ConfChangeV2::default();
     for change in changes {
         let mut single = ConfChangeSingle { node_id: change.member, ..ConfChangeSingle::default() };

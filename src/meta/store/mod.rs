@@ -31,7 +31,7 @@ const KIND_ENTRIES: u8 = 3;
 const KIND_SNAPSHOT: u8 = 4;
 
 /// Number of entries between snapshots. Replaying this many takes a few milliseconds.
-pub const ENTRIES_MAX: u64 = 1024;
+pub(crate) const ENTRIES_MAX: u64 = 1024;
 
 /// A snapshot is written early if the journal grows to this multiple of the last snapshot's size.
 const GROWTH_MAX: u64 = 8;
@@ -43,7 +43,7 @@ const JOURNAL_BYTES_MIN: u64 = 1024 * 1024;
 const ONLY_NODE: NodeId = NodeId(1);
 
 /// The Raft journal, owned by the driver.
-pub struct Store<D: Disk> {
+pub(crate) struct Store<D: Disk> {
     journal: Journal<D>,
     /// Set while the journal has no snapshot. The next write must include one.
     pub needs_snapshot: bool,
@@ -52,7 +52,7 @@ pub struct Store<D: Disk> {
 }
 
 /// A snapshot of the state machine and the configuration at a log index.
-pub struct SnapshotState {
+pub(crate) struct SnapshotState {
     /// This node's Raft member id, generated once per journal.
     pub member: u64,
     pub index: u64,
@@ -88,7 +88,7 @@ impl<D: Disk> Store<D> {
     /// Replays the journal in `dir`. Corruption is an error, because Raft cannot continue from a log with a
     /// gap. A torn last record is skipped and listed in the report, because it is indistinguishable from an
     /// interrupted write.
-    pub async fn open(
+    pub(crate) async fn open(
         disk: D,
         dir: &str,
         member: u64,
@@ -127,7 +127,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Persists the entries and the hard state in one record.
-    pub async fn append(&mut self, hard_state: &HardState, entries: &[Entry]) -> Result<(), Error> {
+    pub(crate) async fn append(&mut self, hard_state: &HardState, entries: &[Entry]) -> Result<(), Error> {
         self.journal.append(&entries_record(hard_state, entries)).await?;
         self.entries += entries.len() as u64;
         Ok(())
@@ -135,7 +135,7 @@ impl<D: Disk> Store<D> {
 
     /// Atomically replaces the journal with a snapshot and `entries`. `log_base` is the index and term just
     /// before the first of those entries.
-    pub async fn replace(
+    pub(crate) async fn replace(
         &mut self,
         state: &SnapshotState,
         log_base: (u64, u64),
@@ -155,17 +155,17 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns whether the journal has grown enough to be compacted into a snapshot.
-    pub fn should_snapshot(&self) -> bool {
+    pub(crate) fn should_snapshot(&self) -> bool {
         let bytes_max = self.snapshot_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
         self.entries >= ENTRIES_MAX || self.journal.live_bytes() > bytes_max
     }
 
     /// Returns the error that stopped the journal from accepting writes, if any.
-    pub fn fatal_error(&self) -> Option<Error> {
+    pub(crate) fn fatal_error(&self) -> Option<Error> {
         self.journal.write_error()
     }
 
-    pub async fn close(&self) -> Result<(), Error> {
+    pub(crate) async fn close(&self) -> Result<(), Error> {
         self.journal.close().await
     }
 }

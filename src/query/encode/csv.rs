@@ -18,7 +18,7 @@ use crate::result::{Cell, Cells, Series};
 
 /// See [`super::Encoder`].
 #[derive(Debug)]
-pub struct CsvEncoder {
+pub(crate) struct CsvEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
     /// Columns of the header written last in this statement.
@@ -27,16 +27,16 @@ pub struct CsvEncoder {
 }
 
 impl CsvEncoder {
-    pub fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Self {
         let bom = if options.is_for_spreadsheet { "\u{feff}" } else { "" };
         Self { options, out: bom.into(), columns: None, has_output: false }
     }
 
-    pub fn begin_statement(&mut self) {
+    pub(crate) fn begin_statement(&mut self) {
         self.columns = None;
     }
 
-    pub fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series) {
         if self.columns.as_ref() != Some(&series.columns) {
             if self.has_output {
                 self.out.push(b'\n');
@@ -106,7 +106,7 @@ impl CsvEncoder {
         }
     }
 
-    pub fn end_statement(&mut self, error: Option<&str>) {
+    pub(crate) fn end_statement(&mut self, error: Option<&str>) {
         if let Some(error) = error {
             if self.has_output {
                 self.out.push(b'\n');

@@ -33,7 +33,7 @@ struct OpenSeries {
 }
 
 impl JsonEncoder {
-    pub fn new(options: Options, pretty: bool) -> Self {
+    pub(crate) fn new(options: Options, pretty: bool) -> Self {
         Self {
             options,
             out: Vec::new(),
@@ -51,7 +51,7 @@ impl JsonEncoder {
         self.options.chunk_size.is_some()
     }
 
-    pub fn begin_statement(&mut self, id: u64) {
+    pub(crate) fn begin_statement(&mut self, id: u64) {
         self.statement_at = Some(self.out.len());
         self.statement = Some(id);
         self.begin_result(id);
@@ -102,11 +102,11 @@ impl JsonEncoder {
         }
     }
 
-    pub fn message(&mut self, level: &str, text: &str) {
+    pub(crate) fn message(&mut self, level: &str, text: &str) {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series) {
         let Some(id) = self.statement else { return };
         let mut at = 0;
         let rows = series.rows();
@@ -145,7 +145,7 @@ impl JsonEncoder {
     }
 
     /// Marks the current series as truncated.
-    pub fn mark_truncated(&mut self) {
+    pub(crate) fn mark_truncated(&mut self) {
         if let Some(open) = &mut self.open {
             open.truncated = true;
         }
@@ -257,7 +257,7 @@ impl JsonEncoder {
         self.out.push(b'}');
     }
 
-    pub fn end_statement(&mut self, error: Option<&str>) {
+    pub(crate) fn end_statement(&mut self, error: Option<&str>) {
         let Some(id) = self.statement.take() else { return };
         if error.is_some()
             && !self.is_chunked()
@@ -279,7 +279,7 @@ impl JsonEncoder {
         self.statement_at = None;
     }
 
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if self.is_chunked() {
             return;
         }
@@ -328,7 +328,7 @@ fn put_unsigned(out: &mut Vec<u8>, value: u64) {
 
 /// Appends a float in Go's shortest form, with an exponent below 1e-6 and from 1e21. NaN and infinities
 /// become `null`.
-pub fn put_float(out: &mut Vec<u8>, value: f64) {
+pub(crate) fn put_float(out: &mut Vec<u8>, value: f64) {
     if !value.is_finite() {
         out.extend_from_slice(b"null");
         return;
@@ -347,7 +347,7 @@ pub fn put_float(out: &mut Vec<u8>, value: f64) {
 }
 
 /// Appends the shortest representation of a finite float, with or without an exponent.
-pub fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
+pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
     // The usual case: plain digits already.
@@ -412,7 +412,7 @@ pub fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
 
 /// Appends a string, escaped as in Go: control characters, quotes, HTML characters, line separators and
 /// invalid UTF-8.
-pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.iter().all(|byte| IS_PLAIN[*byte as usize]) {
         out.reserve(bytes.len() + 2);
         out.push(b'"');

@@ -3,11 +3,11 @@
 //! In an unchunked response, consecutive parts of a series are joined. In a chunked response, each series, or
 //! each `chunk_size` rows of it, forms its own document, marked `partial` if more follow.
 
-pub mod csv;
-pub mod json;
-pub mod msgpack;
+pub(crate) mod csv;
+pub(crate) mod json;
+pub(crate) mod msgpack;
 mod options;
-pub mod time;
+pub(crate) mod time;
 
 use crate::result::Series;
 

@@ -32,7 +32,7 @@ struct PendingSeries {
 }
 
 impl MessagePackEncoder {
-    pub fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Self {
         Self {
             options,
             out: Vec::new(),
@@ -44,11 +44,11 @@ impl MessagePackEncoder {
         }
     }
 
-    pub fn pending_bytes(&self) -> u64 {
+    pub(crate) fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }
 
-    pub fn ready(&self) -> usize {
+    pub(crate) fn ready(&self) -> usize {
         self.out.len()
     }
 
@@ -56,15 +56,15 @@ impl MessagePackEncoder {
         std::mem::take(&mut self.out)
     }
 
-    pub fn begin_statement(&mut self, id: u64) {
+    pub(crate) fn begin_statement(&mut self, id: u64) {
         self.statement = id;
     }
 
-    pub fn message(&mut self, level: &str, text: &str) {
+    pub(crate) fn message(&mut self, level: &str, text: &str) {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series) {
         let chunk = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
         for row in 0..series.rows().max(1) {
             let same = self.series.last().is_some_and(|pending| pending.head.is_same_series(series));
@@ -111,13 +111,13 @@ impl MessagePackEncoder {
     }
 
     /// Marks the last series as truncated.
-    pub fn mark_truncated(&mut self) {
+    pub(crate) fn mark_truncated(&mut self) {
         if let Some(pending) = self.series.last_mut() {
             pending.partial = true;
         }
     }
 
-    pub fn end_statement(&mut self, error: Option<&str>) {
+    pub(crate) fn end_statement(&mut self, error: Option<&str>) {
         // A chunked response keeps the rows that preceded the error.
         if error.is_some() && self.options.chunk_size.is_some() && !self.series.is_empty() {
             self.end_result(true, None);
@@ -129,7 +129,7 @@ impl MessagePackEncoder {
         }
     }
 
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if self.options.chunk_size.is_none() {
             self.end_document();
         }

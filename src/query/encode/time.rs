@@ -5,7 +5,7 @@ use tidemark_influxql::time_zone::Zone;
 const SECOND: i64 = 1_000_000_000;
 
 /// Appends `2006-01-02T15:04:05.999999999Z`, or with the zone's offset in place of the `Z`.
-pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
+pub(crate) fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
     let offset = put_local_time(out, time, zone, b'T');
     if offset == 0 {
         out.push(b'Z');
@@ -19,7 +19,7 @@ pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
 }
 
 /// Appends the local date and time, joined by `separator`. Returns the zone's UTC offset in seconds.
-pub fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, separator: u8) -> i64 {
+pub(crate) fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, separator: u8) -> i64 {
     let offset = zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)));
     let seconds = time.div_euclid(SECOND) + offset;
     let nanos = time.rem_euclid(SECOND) as u32;

@@ -13,7 +13,7 @@ use crate::rows::SeriesId;
 use crate::source::DataSource;
 
 /// The input streams of one SELECT, merged series by series.
-pub struct CallStreams<'a, D: DataSource> {
+pub(crate) struct CallStreams<'a, D: DataSource> {
     plan: &'a Plan,
     source: &'a D,
     control: Control,
@@ -31,25 +31,25 @@ struct CallStream<'a, D: DataSource> {
 }
 
 impl<'a, D: DataSource> CallStreams<'a, D> {
-    pub fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64) -> Self {
+    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64) -> Self {
         Self { plan, source, control: control.clone(), seed, streams: Vec::new() }
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
     /// measurement. With several streams, one may already be reading the next measurement, and a subquery may
     /// return several.
-    pub fn can_skip_source(&self) -> bool {
+    pub(crate) fn can_skip_source(&self) -> bool {
         matches!(self.streams.as_slice(), [stream] if !stream.sources.is_interleaved())
             && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())
     }
 
     /// Skips the remaining rows of each stream's current source.
-    pub fn skip_source(&mut self) {
+    pub(crate) fn skip_source(&mut self) {
         self.streams.iter_mut().for_each(|stream| stream.sources.skip_source());
     }
 
     /// Closes all sources, yielding between them. No rows follow.
-    pub async fn close(&mut self) {
+    pub(crate) async fn close(&mut self) {
         for stream in &mut self.streams {
             stream.sources.close().await;
         }
@@ -57,7 +57,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
 
     /// Returns the next batch and the indexes of the calls that consume it. Each series is complete before
     /// the next begins.
-    pub async fn next(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
         if self.streams.is_empty() {
             self.open().await?;
         }

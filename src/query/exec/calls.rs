@@ -22,7 +22,7 @@ use crate::rows;
 use crate::window::{MIN_TIME, Windows};
 
 /// The state of one call for one series.
-pub struct CallState<'a> {
+pub(crate) struct CallState<'a> {
     plan: &'a CallPlan,
     ascending: bool,
     stage: Stage<'a>,
@@ -50,7 +50,7 @@ enum Stage<'a> {
 }
 
 impl<'a> CallState<'a> {
-    pub fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
+    pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
         let (stage, from) = match &call.node {
             CallNode::Reduce { input: from, .. } => (
                 Stage::Reduce {
@@ -80,7 +80,7 @@ impl<'a> CallState<'a> {
     }
 
     /// Consumes rows of the series in order. `aux` holds the positions of the auxiliary inputs.
-    pub fn push(&mut self, plan: &Plan, times: &[i64], columns: &[Column], aux: &[usize]) {
+    pub(crate) fn push(&mut self, plan: &Plan, times: &[i64], columns: &[Column], aux: &[usize]) {
         match &mut self.stage {
             Stage::Nested(inner, _) => inner.push(plan, times, columns, aux),
             stage => {
@@ -99,7 +99,7 @@ impl<'a> CallState<'a> {
 
     /// Returns the first non-null row that is outside the call's time range. This happens only when the call
     /// has no interval and a subquery's first window begins before the range.
-    pub fn first_outside(&self, plan: &Plan, times: &[i64], columns: &[Column]) -> Option<usize> {
+    pub(crate) fn first_outside(&self, plan: &Plan, times: &[i64], columns: &[Column]) -> Option<usize> {
         if let Stage::Nested(inner, _) = &self.stage {
             return inner.first_outside(plan, times, columns);
         }
@@ -116,7 +116,7 @@ impl<'a> CallState<'a> {
 
     /// Takes the results that are available before the series ends. Only transformations of raw fields have
     /// any.
-    pub fn take_ready(&mut self) -> Option<Points> {
+    pub(crate) fn take_ready(&mut self) -> Option<Points> {
         match &mut self.stage {
             Stage::Transform { column: Some(_), transformer } if !transformer.out.times.is_empty() => {
                 Some(transformer.out.drain())
@@ -127,7 +127,7 @@ impl<'a> CallState<'a> {
 
     /// Returns whether the call has `count` results that later rows cannot change.
     #[inline]
-    pub fn has_results(&self, count: u64) -> bool {
+    pub(crate) fn has_results(&self, count: u64) -> bool {
         let results = match (&self.stage, &self.plan.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
             // The later windows of a percentile affect the next series; see `EarlyTermination`.
@@ -141,7 +141,7 @@ impl<'a> CallState<'a> {
     }
 
     #[inline]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         match &self.stage {
             Stage::Reduce { reducers, .. } => reducers.values().map(Reducer::bytes).sum(),
             Stage::Transform { transformer, .. } => transformer.out.bytes(),
@@ -152,7 +152,7 @@ impl<'a> CallState<'a> {
     }
 
     /// Consumes the cores' partial aggregates for the series instead of rows.
-    pub fn push_partials(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
+    pub(crate) fn push_partials(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
         match &mut self.stage {
             Stage::Nested(inner, _) => inner.push_partials(calls, windows, partials),
             stage => {
@@ -181,7 +181,7 @@ impl<'a> CallState<'a> {
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
     /// `rows_needed` rows. Updates `termination` if the call must produce no results for later series. The
     /// future is boxed because calls nest.
-    pub fn finish<'c>(
+    pub(crate) fn finish<'c>(
         self,
         apply_fill: bool,
         rows_wanted: u64,
@@ -258,7 +258,7 @@ impl<'a> CallState<'a> {
 /// consumer may poll again without noticing: a fill polls once for every window that it generates, and the
 /// emitter reads one row ahead. That many consecutive holes are tolerated after a result.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct EarlyTermination {
+pub(crate) struct EarlyTermination {
     pub is_ended: bool,
     /// The number of holes that can still be skipped before one ends the output.
     holes_allowed: u64,
@@ -271,7 +271,7 @@ pub struct EarlyTermination {
 }
 
 impl EarlyTermination {
-    pub fn new(has_siblings: bool) -> Self {
+    pub(crate) fn new(has_siblings: bool) -> Self {
         Self { has_siblings, ..Self::default() }
     }
 
@@ -677,7 +677,7 @@ fn from_partials(
 }
 
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
-pub async fn join(
+pub(crate) async fn join(
     calls: Vec<Points>,
     terminations: &mut [EarlyTermination],
     ascending: bool,

@@ -19,7 +19,7 @@ use crate::source::DataSource;
 
 /// Tie resolution state for one scan of partial aggregates.
 #[derive(Default)]
-pub struct FirstLastResolver {
+pub(crate) struct FirstLastResolver {
     /// Whether there are too many series to reproduce InfluxDB's order. `None` until checked.
     too_many_series: Option<bool>,
     /// Cached results by call and tag set.
@@ -28,7 +28,7 @@ pub struct FirstLastResolver {
 
 impl FirstLastResolver {
     /// Replaces tied results in `merged` with the rows that InfluxDB would select.
-    pub async fn resolve<D: DataSource>(
+    pub(crate) async fn resolve<D: DataSource>(
         &mut self,
         scan: &MeasurementScan,
         plan: &Plan,

@@ -5,13 +5,13 @@
 //! that heap, and the order of equal items depends on every earlier swap.
 
 /// Establishes the heap invariant.
-pub fn init<T>(items: &mut [T], precedes: &impl Fn(&T, &T) -> bool) {
+pub(crate) fn init<T>(items: &mut [T], precedes: &impl Fn(&T, &T) -> bool) {
     for root in (0..items.len() / 2).rev() {
         sift_down(items, root, precedes);
     }
 }
 
-pub fn push<T>(items: &mut Vec<T>, item: T, precedes: &impl Fn(&T, &T) -> bool) {
+pub(crate) fn push<T>(items: &mut Vec<T>, item: T, precedes: &impl Fn(&T, &T) -> bool) {
     items.push(item);
     let mut at = items.len() - 1;
     while at > 0 {
@@ -24,7 +24,7 @@ pub fn push<T>(items: &mut Vec<T>, item: T, precedes: &impl Fn(&T, &T) -> bool) 
     }
 }
 
-pub fn pop<T>(items: &mut Vec<T>, precedes: &impl Fn(&T, &T) -> bool) -> Option<T> {
+pub(crate) fn pop<T>(items: &mut Vec<T>, precedes: &impl Fn(&T, &T) -> bool) -> Option<T> {
     let last = items.len().checked_sub(1)?;
     items.swap(0, last);
     sift_down(&mut items[..last], 0, precedes);

@@ -19,7 +19,7 @@ use crate::rows;
 use crate::source::ChunkStream;
 
 /// Merges the per-core streams of one scan.
-pub struct MergedScan<S> {
+pub(crate) struct MergedScan<S> {
     heads: Vec<Head<S>>,
     descending: bool,
     kinds: Vec<PartialKind>,
@@ -43,7 +43,7 @@ struct Head<S> {
 
 /// A chunk of merged output.
 #[derive(Debug)]
-pub enum MergedChunk {
+pub(crate) enum MergedChunk {
     Rows { group: ScanGroup, times: Vec<i64>, columns: Vec<Column> },
     Partials { group: ScanGroup, windows: Vec<i64>, partials: Vec<PartialColumn> },
 }
@@ -96,7 +96,7 @@ impl<S: ChunkStream> Head<S> {
 
 impl<S: ChunkStream> MergedScan<S> {
     /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
-    pub fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
+    pub(crate) fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
         let head = |stream| Head { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
         Self {
             heads: streams.into_iter().map(head).collect(),
@@ -110,7 +110,7 @@ impl<S: ChunkStream> MergedScan<S> {
 
     /// Creates a merge of streams that each cover part of the time range and may be restricted to some tag
     /// sets. `single_window_start` is the start of the range if the query has no interval.
-    pub fn limited(
+    pub(crate) fn limited(
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
         kinds: Vec<PartialKind>,
@@ -128,18 +128,18 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Orders ties as InfluxDB does. The streams must send lookahead rows.
-    pub fn with_ties(mut self, order: TieOrder) -> Self {
+    pub(crate) fn with_ties(mut self, order: TieOrder) -> Self {
         self.tie_order = Some(order);
         self
     }
 
     /// Returns the summed peak memory of the streams that have finished.
-    pub fn peak_bytes(&self) -> u64 {
+    pub(crate) fn peak_bytes(&self) -> u64 {
         self.heads.iter().map(|head| head.stream.peak_bytes()).sum()
     }
 
     /// Returns the next chunk. Groups are ordered, as are the rows within a group.
-    pub async fn next(&mut self) -> Result<Option<MergedChunk>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<MergedChunk>> {
         if self.ties.is_some()
             && let Some(rows) = self.tied_rows().await?
         {

@@ -11,19 +11,19 @@
 //! - [`calls`] evaluates function calls, and `project` computes the output columns.
 //! - [`regroup`] regroups the series of a subquery.
 
-pub mod call_streams;
-pub mod calls;
-pub mod first_last;
-pub mod go_heap;
-pub mod merge;
+pub(crate) mod call_streams;
+pub(crate) mod calls;
+pub(crate) mod first_last;
+pub(crate) mod go_heap;
+pub(crate) mod merge;
 mod project;
 mod read_mode;
-pub mod regroup;
+pub(crate) mod regroup;
 mod scan;
 mod select_stream;
-pub mod selector_columns;
-pub mod series_limit;
-pub mod sources;
-pub mod tie_order;
+pub(crate) mod selector_columns;
+pub(crate) mod series_limit;
+pub(crate) mod sources;
+pub(crate) mod tie_order;
 
-pub use select_stream::SelectStream;
+pub(crate) use select_stream::SelectStream;

@@ -16,7 +16,7 @@ fn nulls_to_empty_strings(column: &Column) -> Column {
 
 /// Builds the output columns from the calls' results and the auxiliary columns. `tag(dimension, row)` returns
 /// a tag value.
-pub fn project<'a>(
+pub(crate) fn project<'a>(
     plan: &Plan,
     tag: &dyn Fn(usize, usize) -> &'a [u8],
     times: &[i64],

@@ -28,7 +28,7 @@ use crate::source::DataSource;
 
 /// How a stream reads its rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadMode {
+pub(crate) enum ReadMode {
     /// Reads all inputs together, or partial aggregates. Ties are ordered only for raw queries.
     Shared,
     /// Reads the rows that have a value for this input, in InfluxDB's order.
@@ -78,7 +78,7 @@ impl ReadMode {
     }
 
     /// Returns whether rows are read in descending time order.
-    pub fn is_descending(self, plan: &Plan) -> bool {
+    pub(crate) fn is_descending(self, plan: &Plan) -> bool {
         match self {
             Self::FirstLast { descending, .. } => descending,
             _ => !plan.ascending,
@@ -87,7 +87,11 @@ impl ReadMode {
 
     /// Restricts `scan` to the columns and rows that this mode needs. Returns `None` if there is nothing to
     /// read.
-    pub fn narrowed<'a>(self, plan: &Plan, scan: &'a MeasurementScan) -> Option<Cow<'a, MeasurementScan>> {
+    pub(crate) fn narrowed<'a>(
+        self,
+        plan: &Plan,
+        scan: &'a MeasurementScan,
+    ) -> Option<Cow<'a, MeasurementScan>> {
         let (Self::Ordered(driver) | Self::FirstLast { column: driver, .. }) = self else {
             return Some(Cow::Borrowed(scan));
         };
@@ -116,7 +120,7 @@ impl ReadMode {
     }
 
     /// Returns the order for rows with equal timestamps, or `None` if it need not be reproduced.
-    pub async fn tie_order<D: DataSource>(
+    pub(crate) async fn tie_order<D: DataSource>(
         self,
         source: &D,
         scan: &MeasurementScan,
@@ -143,7 +147,7 @@ impl ReadMode {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum SeriesOverlap {
+pub(crate) enum SeriesOverlap {
     /// Every tag set has at most one series.
     None,
     Some,
@@ -152,7 +156,7 @@ pub enum SeriesOverlap {
 }
 
 /// Determines whether several series share a tag set, and so may have rows with equal timestamps.
-pub async fn series_overlap<D: DataSource>(
+pub(crate) async fn series_overlap<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,

@@ -46,7 +46,7 @@ impl Part {
 
 /// Buffers the rows of one outer series.
 #[derive(Default)]
-pub struct Regrouper {
+pub(crate) struct Regrouper {
     parts: Vec<Part>,
     bytes: u64,
 }
@@ -70,7 +70,7 @@ impl Slot {
 impl Regrouper {
     /// Returns whether `series` belongs to the buffered outer series.
     #[inline]
-    pub fn continues(&self, plan: &Plan, series: &SeriesId) -> bool {
+    pub(crate) fn continues(&self, plan: &Plan, series: &SeriesId) -> bool {
         self.parts.first().is_none_or(|first| {
             let outer = ..plan.outer_dimensions;
             first.series.name == series.name && first.series.tags[outer] == series.tags[outer]
@@ -78,7 +78,7 @@ impl Regrouper {
     }
 
     /// Buffers rows and returns their size in bytes.
-    pub fn push(&mut self, series: &Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> u64 {
+    pub(crate) fn push(&mut self, series: &Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> u64 {
         if times.is_empty() {
             return 0;
         }
@@ -89,12 +89,17 @@ impl Regrouper {
         bytes
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the rows of the outer series. Fails if a fill would produce more than `rows_max` rows.
-    pub async fn finish(self, plan: &Plan, rows_max: u64, control: &Control) -> Result<Option<RowBatch>> {
+    pub(crate) async fn finish(
+        self,
+        plan: &Plan,
+        rows_max: u64,
+        control: &Control,
+    ) -> Result<Option<RowBatch>> {
         let Some(first) = self.parts.first() else { return Ok(None) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
@@ -143,7 +148,7 @@ impl Regrouper {
     }
 
     /// Returns the additional memory needed to sort the rows, in bytes.
-    pub fn sort_bytes(&self) -> u64 {
+    pub(crate) fn sort_bytes(&self) -> u64 {
         let rows: u64 = self.parts.iter().map(|part| part.times.len() as u64).sum();
         rows * (size_of::<Slot>() + size_of::<(i64, usize)>()) as u64
     }
@@ -332,7 +337,7 @@ impl Regrouper {
 
 /// Returns the fill that must be deferred until the inner series are combined. Only single-call plans have
 /// one.
-pub fn pending_fill(plan: &Plan) -> Option<Fill> {
+pub(crate) fn pending_fill(plan: &Plan) -> Option<Fill> {
     match plan.calls.as_slice() {
         [call] if plan.is_regrouped() => match &call.node {
             CallNode::Reduce { fill, .. } => *fill,
@@ -343,7 +348,7 @@ pub fn pending_fill(plan: &Plan) -> Option<Fill> {
 }
 
 /// Returns the range that OFFSET and LIMIT select from `length` rows.
-pub fn limit_range(plan: &Plan, length: usize) -> Range<usize> {
+pub(crate) fn limit_range(plan: &Plan, length: usize) -> Range<usize> {
     let length = length as u64;
     let skip = plan.offset.min(length);
     let count = if plan.limit == 0 { length - skip } else { plan.limit.min(length - skip) };

@@ -13,7 +13,7 @@ use crate::plan::{MeasurementScan, Plan};
 use crate::source::DataSource;
 
 /// Starts the scan of a measurement.
-pub async fn open<D: DataSource>(
+pub(crate) async fn open<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
     source: &D,

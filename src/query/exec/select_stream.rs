@@ -32,7 +32,7 @@ const CALL_NS: u64 = 20;
 const CALL_SETUP_NS: u64 = 200;
 
 /// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
-pub struct SelectStream<'a, D: DataSource> {
+pub(crate) struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
     control: Control,
     seed: u64,
@@ -59,7 +59,7 @@ struct SeriesState<'a> {
 }
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
-    pub fn new(plan: &'a Plan, source: &'a D, control: Control, seed: u64) -> Self {
+    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: Control, seed: u64) -> Self {
         let streams = CallStreams::new(plan, source, &control, seed);
         Self {
             plan,
@@ -76,7 +76,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Returns the next batch. Its columns are the plan's outputs and its tags are the outer dimensions. No
     /// rows follow an error.
-    pub fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+    pub(crate) fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
             let control = self.control.clone();
             let next = or(self.find_next(), async { Err(control.canceled().await) }).await;

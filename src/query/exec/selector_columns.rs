@@ -31,7 +31,7 @@ const PARTS_MAX: usize = 8;
 const TAG_SETS_MAX: usize = 10_000;
 
 /// Returns the optimized read mode if the plan is a single selector with auxiliary columns.
-pub fn read_mode(plan: &Plan) -> Option<ReadMode> {
+pub(crate) fn read_mode(plan: &Plan) -> Option<ReadMode> {
     let [call] = plan.calls.as_slice() else { return None };
     let CallNode::Reduce { function, input: CallInput::Column(column), windows, .. } = &call.node else {
         return None;
@@ -58,7 +58,7 @@ pub fn read_mode(plan: &Plan) -> Option<ReadMode> {
 }
 
 /// Splits `request`, which covers all rows, into requests that cover the selected points.
-pub async fn split_request<D: DataSource>(
+pub(crate) async fn split_request<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,

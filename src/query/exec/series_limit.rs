@@ -28,11 +28,11 @@ use crate::source::merge_schema::merge_schema_replies;
 const PUSHDOWN_TAG_SETS_MAX: usize = 64;
 
 /// A set of tag sets, each given as the values of the GROUP BY dimensions.
-pub type TagSets = BTreeSet<Vec<Vec<u8>>>;
+pub(crate) type TagSets = BTreeSet<Vec<Vec<u8>>>;
 
 /// The tag sets to read in a time range. For SLIMIT, the range spans consecutive shard groups with the same
 /// selection.
-pub struct TagSetSelection {
+pub(crate) struct TagSetSelection {
     pub time: TimeRange,
     /// Values of the outermost query's dimensions.
     pub tag_sets: Rc<TagSets>,
@@ -40,7 +40,7 @@ pub struct TagSetSelection {
 
 impl TagSetSelection {
     /// Restricts `request` to this selection.
-    pub fn narrowed(&self, request: &ScanRequest, plan: &Plan) -> ScanRequest {
+    pub(crate) fn narrowed(&self, request: &ScanRequest, plan: &Plan) -> ScanRequest {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
@@ -65,7 +65,7 @@ impl TagSetSelection {
 }
 
 /// Applies SLIMIT and SOFFSET to each shard group. Omits groups in which no tag set is selected.
-pub async fn select_tag_sets<D: DataSource>(
+pub(crate) async fn select_tag_sets<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,
@@ -105,7 +105,7 @@ pub async fn select_tag_sets<D: DataSource>(
 }
 
 /// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
-pub async fn series_keys<D: DataSource>(
+pub(crate) async fn series_keys<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     time: TimeRange,
@@ -146,7 +146,7 @@ async fn fetch_series_keys<D: DataSource>(
 
 /// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
 /// series.
-pub async fn check_series<D: DataSource>(
+pub(crate) async fn check_series<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,
@@ -169,7 +169,7 @@ pub async fn check_series<D: DataSource>(
 
 /// Limits the input of `top(f, n)` and `bottom(f, n)`. With a LIMIT, InfluxDB reads only the first LIMIT +
 /// OFFSET + 1 rows of each tag set in each shard group.
-pub struct RowCap {
+pub(crate) struct RowCap {
     /// Position of the column whose values are counted.
     column: usize,
     rows_max: u64,
@@ -183,7 +183,7 @@ pub struct RowCap {
 
 impl RowCap {
     /// Returns `None` if the plan needs no cap.
-    pub fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
+    pub(crate) fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
         let [call] = plan.calls.as_slice() else { return None };
         let CallNode::Reduce { function, input: CallInput::Column(column), group_by: per, .. } = &call.node
         else {
@@ -205,7 +205,7 @@ impl RowCap {
     }
 
     /// Removes the rows that exceed the cap.
-    pub fn apply(&mut self, batch: &mut RowBatch) {
+    pub(crate) fn apply(&mut self, batch: &mut RowBatch) {
         if self.series.as_ref() != Some(&batch.series) {
             self.series = Some(batch.series.clone());
             (self.range, self.seen) = (None, 0);

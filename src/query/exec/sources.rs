@@ -36,7 +36,7 @@ const INPUT_NS: u64 = 200;
 const CLOSE_NS: u64 = 6_000;
 
 /// Merges all sources of one SELECT.
-pub struct SourceMerger<'a, D: DataSource> {
+pub(crate) struct SourceMerger<'a, D: DataSource> {
     plan: &'a Plan,
     source: &'a D,
     control: Control,
@@ -48,7 +48,7 @@ pub struct SourceMerger<'a, D: DataSource> {
 }
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
-    pub fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
+    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
         let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
@@ -83,19 +83,19 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     }
 
     /// Returns whether another source may have rows of the current series.
-    pub fn is_interleaved(&self) -> bool {
+    pub(crate) fn is_interleaved(&self) -> bool {
         self.interleaved
     }
 
     /// Skips the remaining rows of the current source.
-    pub fn skip_source(&mut self) {
+    pub(crate) fn skip_source(&mut self) {
         if let Some(input) = self.streams.pop_front() {
             input.record_peak_memory(&self.control);
         }
     }
 
     /// Closes all sources, yielding between them. No rows follow.
-    pub async fn close(&mut self) {
+    pub(crate) async fn close(&mut self) {
         self.pending = Some(Vec::new());
         while let Some(input) = self.streams.pop_front() {
             drop(input);
@@ -105,7 +105,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     }
 
     /// Returns the next batch.
-    pub async fn next(&mut self) -> Result<Option<InputBatch>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<InputBatch>> {
         if self.interleaved {
             return self.next_merged().await;
         }
@@ -242,7 +242,7 @@ enum SourceState<'a, D: DataSource> {
 }
 
 /// A batch from a source: rows whose columns are the plan's inputs, or partial aggregates.
-pub enum InputBatch {
+pub(crate) enum InputBatch {
     Rows(RowBatch),
     Partials {
         series: Rc<SeriesId>,
@@ -259,7 +259,7 @@ pub enum InputBatch {
 
 impl InputBatch {
     #[inline]
-    pub fn series(&self) -> &Rc<SeriesId> {
+    pub(crate) fn series(&self) -> &Rc<SeriesId> {
         match self {
             Self::Rows(batch) => &batch.series,
             Self::Partials { series, .. } | Self::Truncated { series, .. } => series,

@@ -24,14 +24,14 @@ use crate::rows;
 
 /// Maximum number of series for which InfluxDB's order is reproduced. Beyond it, buffering a row per series
 /// is not worth the cost, and ties are ordered by series key.
-pub const TIED_SERIES_MAX: u64 = 1000;
+pub(crate) const TIED_SERIES_MAX: u64 = 1000;
 
 /// Maximum rows per output chunk.
 const CHUNK_ROWS: usize = 1024;
 
 /// The parameters that determine the order of ties.
 #[derive(Debug, Clone)]
-pub struct TieOrder {
+pub(crate) struct TieOrder {
     /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
     pub tie_columns: Vec<usize>,
     /// The time ranges of the shard groups, in ascending order.
@@ -75,7 +75,7 @@ struct Series {
 }
 
 /// Merges the rows of one tag set.
-pub struct TieMerger {
+pub(crate) struct TieMerger {
     order: TieOrder,
     series: Vec<Series>,
     /// Series indexes by stream and key. A series may appear in several streams, one per shard group.
@@ -95,7 +95,7 @@ pub struct TieMerger {
 
 /// The action that the caller must take next.
 #[derive(Debug, PartialEq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Supply this stream's next chunk with [`TieMerger::push_chunk`], or call [`TieMerger::end_stream`].
     Chunk(usize),
     /// Call [`TieMerger::rows`], because the output chunk is full or the merge is complete.
@@ -103,7 +103,7 @@ pub enum Step {
 }
 
 impl TieMerger {
-    pub fn new(order: TieOrder, streams: usize) -> Self {
+    pub(crate) fn new(order: TieOrder, streams: usize) -> Self {
         Self {
             order,
             series: Vec::new(),
@@ -119,12 +119,12 @@ impl TieMerger {
     }
 
     #[inline]
-    pub fn is_first_last(&self) -> bool {
+    pub(crate) fn is_first_last(&self) -> bool {
         self.order.is_first_last
     }
 
     /// Supplies a stream's next chunk for this tag set.
-    pub fn push_chunk(&mut self, stream: usize, chunk: ScanChunk) {
+    pub(crate) fn push_chunk(&mut self, stream: usize, chunk: ScanChunk) {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return };
         let mut indexes = Vec::with_capacity(series_keys.len());
         for key in series_keys {
@@ -140,12 +140,12 @@ impl TieMerger {
     }
 
     /// Records that the stream has no more rows for this tag set.
-    pub fn end_stream(&mut self, stream: usize) {
+    pub(crate) fn end_stream(&mut self, stream: usize) {
         self.ended[stream] = true;
     }
 
     /// Merges until an input chunk is needed or the output chunk is full.
-    pub fn step(&mut self) -> Step {
+    pub(crate) fn step(&mut self) -> Step {
         if !self.has_begun {
             for stream in 0..self.cursors.len() {
                 if !self.receive(stream, i64::MIN) {
@@ -192,7 +192,7 @@ impl TieMerger {
     }
 
     /// Takes the rows merged since the last call, or returns `None` if there are none.
-    pub fn rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
+    pub(crate) fn rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
         let out = std::mem::take(&mut self.out);
         if out.is_empty() {
             return None;

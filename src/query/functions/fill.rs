@@ -11,7 +11,7 @@ use crate::functions::Points;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
 /// Converts a numeric fill to the column's type. Returns `None` for other fills, strings and booleans.
-pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
+pub(crate) fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
     match (fill, field_type) {
         (Fill::Integer(value), FieldType::Float) => Some(Value::Float(value as f64)),
         (Fill::Integer(value), FieldType::Integer) => Some(Value::Integer(value)),
@@ -24,7 +24,7 @@ pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
 }
 
 /// Returns the [`fill_value`] for an empty window, using `""` for strings and `false` for booleans.
-pub fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
+pub(crate) fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
     fill_value(fill, field_type).or(match field_type {
         FieldType::String => Some(Value::String(Vec::new())),
         FieldType::Boolean => Some(Value::Boolean(false)),
@@ -38,7 +38,7 @@ const STEP_ROWS: u64 = 1024;
 const ROW_NS: u64 = 30;
 
 /// Produces the filled windows of one series on demand, so that a consumer with a limit stops the work early.
-pub struct Filler {
+pub(crate) struct Filler {
     points: Points,
     fill: Fill,
     windows: Windows,
@@ -60,7 +60,7 @@ pub struct Filler {
 
 impl Filler {
     /// Returns a filler that adds no windows.
-    pub fn unfilled(points: Points) -> Self {
+    pub(crate) fn unfilled(points: Points) -> Self {
         let windows = Windows { interval: None, zone: None, start: MIN_TIME, end: MAX_TIME };
         Self {
             points,
@@ -79,7 +79,7 @@ impl Filler {
 
     /// Creates a filler. Fails if both the number of windows in the range and `rows_needed` exceed
     /// `buckets_max`. `rows_needed` is the number of rows that the consumer will read.
-    pub fn new(
+    pub(crate) fn new(
         points: Points,
         fill: Fill,
         windows: Windows,
@@ -118,7 +118,7 @@ impl Filler {
 
     /// Creates a filler for a consumer that ignores nulls. Omits the windows that the fill would leave null,
     /// which may span years.
-    pub fn without_nulls(
+    pub(crate) fn without_nulls(
         points: Points,
         mut fill: Fill,
         mut windows: Windows,
@@ -143,7 +143,7 @@ impl Filler {
 
     /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the
     /// end.
-    pub async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
+    pub(crate) async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
         let Some(every) = self.every else { return Ok(self.points.drain()) };
         let points = &self.points;
         let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
@@ -190,7 +190,11 @@ impl Filler {
 }
 
 /// Interpolates linearly between two points, truncating integers. Returns `None` for strings and booleans.
-pub fn interpolate(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Value)) -> Option<Value> {
+pub(crate) fn interpolate(
+    at: i64,
+    (before, left): (i64, &Value),
+    (after, right): (i64, &Value),
+) -> Option<Value> {
     let line = |left: f64, right: f64| {
         let slope = (right - left) / (after - before) as f64;
         slope * (at - before) as f64 + left
@@ -208,7 +212,7 @@ pub fn interpolate(at: i64, (before, left): (i64, &Value), (after, right): (i64,
 }
 
 /// Replaces the nulls in a numeric column if `fill` is a number.
-pub fn fill_absent(column: Column, fill: Fill) -> Column {
+pub(crate) fn fill_absent(column: Column, fill: Fill) -> Column {
     if column.present.is_none() {
         return column;
     }

@@ -13,7 +13,7 @@ use crate::error::{QueryError, Result};
 
 /// The arguments of a `holt_winters` call.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct HoltWinters {
+pub(crate) struct HoltWinters {
     /// Points to forecast.
     pub horizon: usize,
     /// Points per season. Values below 2 disable seasonality.
@@ -43,7 +43,7 @@ const SLOT_NS: usize = 20;
 const STEP_SLOTS: usize = 1024;
 
 /// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
-pub async fn forecast(
+pub(crate) async fn forecast(
     options: HoltWinters,
     times: &[i64],
     values: &[f64],

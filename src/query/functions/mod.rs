@@ -7,12 +7,12 @@
 //! * [`fill`]: values for empty windows;
 //! * [`order`]: sorting rows by value as InfluxDB does.
 
-pub mod fill;
-pub mod holt_winters;
-pub mod order;
-pub mod reduce;
-pub mod technical;
-pub mod transform;
+pub(crate) mod fill;
+pub(crate) mod holt_winters;
+pub(crate) mod order;
+pub(crate) mod reduce;
+pub(crate) mod technical;
+pub(crate) mod transform;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
@@ -20,14 +20,14 @@ use super::rows;
 
 /// The results of one call for one series: timestamps, nullable values and auxiliary columns.
 #[derive(Debug, Clone)]
-pub struct Points {
+pub(crate) struct Points {
     pub times: Vec<i64>,
     pub values: Column,
     pub aux: Vec<Column>,
 }
 
 impl Points {
-    pub fn empty(field_type: FieldType, aux: &[FieldType]) -> Self {
+    pub(crate) fn empty(field_type: FieldType, aux: &[FieldType]) -> Self {
         Self {
             times: Vec::new(),
             values: Column::empty(field_type),
@@ -36,14 +36,14 @@ impl Points {
     }
 
     #[inline]
-    pub fn push(&mut self, time: i64, value: Option<Value>) {
+    pub(crate) fn push(&mut self, time: i64, value: Option<Value>) {
         self.times.push(time);
         self.values.push(value.as_ref());
         self.aux.iter_mut().for_each(rows::push_absent);
     }
 
     #[inline]
-    pub fn push_row(&mut self, time: i64, values: &Column, aux: &[Column], row: usize) {
+    pub(crate) fn push_row(&mut self, time: i64, values: &Column, aux: &[Column], row: usize) {
         self.times.push(time);
         rows::append(&mut self.values, values, row..row + 1);
         for (to, from) in self.aux.iter_mut().zip(aux) {
@@ -52,7 +52,7 @@ impl Points {
     }
 
     /// Retains only the points in the given range.
-    pub fn retain_range(&mut self, points: std::ops::Range<usize>) {
+    pub(crate) fn retain_range(&mut self, points: std::ops::Range<usize>) {
         if points == (0..self.times.len()) {
             return;
         }
@@ -62,13 +62,13 @@ impl Points {
     }
 
     /// Takes all points, leaving `self` empty.
-    pub fn drain(&mut self) -> Self {
+    pub(crate) fn drain(&mut self) -> Self {
         let types: Vec<FieldType> = self.aux.iter().map(Column::field_type).collect();
         let empty = Self::empty(self.values.field_type(), &types);
         std::mem::replace(self, empty)
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.times.len() as u64 * 8
             + rows::column_bytes(&self.values)
             + self.aux.iter().map(rows::column_bytes).sum::<u64>()
@@ -77,7 +77,7 @@ impl Points {
 
 /// Returns a numeric value as a float, or `None` if it is null or not a number type.
 #[inline]
-pub fn float_at(column: &Column, row: usize) -> Option<f64> {
+pub(crate) fn float_at(column: &Column, row: usize) -> Option<f64> {
     use tidemark_engine::model::ColumnData;
     if !column.is_present(row) {
         return None;

@@ -18,7 +18,7 @@ const SWAPS_MAX: usize = 12;
 const PARTIAL_INSERTION_STEPS_MAX: usize = 5;
 
 /// Returns the indexes `0..length`, sorted by `less`.
-pub fn sorted_indexes(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
+pub(crate) fn sorted_indexes(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
     let mut rows = Sorter { rows: (0..length).collect(), less };
     if length > 1 {
         rows.sort(0, length, usize::BITS - length.leading_zeros());

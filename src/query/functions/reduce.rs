@@ -15,7 +15,7 @@ use crate::rows;
 use crate::window::Windows;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Reduce {
+pub(crate) enum Reduce {
     Count,
     Sum,
     Mean,
@@ -36,7 +36,7 @@ pub enum Reduce {
 
 impl Reduce {
     /// Returns the result type for an argument of type `input`.
-    pub fn output(&self, input: FieldType) -> FieldType {
+    pub(crate) fn output(&self, input: FieldType) -> FieldType {
         match self {
             Self::Count => FieldType::Integer,
             Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
@@ -45,7 +45,7 @@ impl Reduce {
     }
 
     /// Returns whether the function supports arguments of type `input`.
-    pub fn accepts(&self, input: FieldType) -> bool {
+    pub(crate) fn accepts(&self, input: FieldType) -> bool {
         let number = matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned);
         match self {
             Self::Count | Self::Mode | Self::First | Self::Last | Self::Distinct | Self::Sample(_) => true,
@@ -64,7 +64,7 @@ const SELECTOR_ROWS: usize = 4096;
 
 /// Evaluates one aggregate or selector over one series.
 #[derive(Debug)]
-pub struct Reducer {
+pub(crate) struct Reducer {
     function: Reduce,
     windows: Windows,
     /// True if results use the window's start as their timestamp instead of the selected point's.
@@ -91,7 +91,7 @@ struct Accumulator {
 }
 
 impl Reducer {
-    pub fn new(
+    pub(crate) fn new(
         function: Reduce,
         windows: Windows,
         at_window: bool,
@@ -115,7 +115,7 @@ impl Reducer {
     }
 
     /// Consumes rows in order, skipping nulls.
-    pub fn push(&mut self, times: &[i64], values: &Column, aux: &[&Column]) {
+    pub(crate) fn push(&mut self, times: &[i64], values: &Column, aux: &[&Column]) {
         let windows = self.windows;
         windows.runs(times, |start, end, rows| {
             // A subquery's rows may return to an earlier window. Null rows in between must not close that
@@ -132,11 +132,11 @@ impl Reducer {
     }
 
     /// Closes the last window of the series.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.close();
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         (self.times.len() + self.holes.len()) as u64 * 8 + rows::column_bytes(&self.values) + self.out.bytes()
     }
 
@@ -340,7 +340,7 @@ impl Accumulator {
 }
 
 /// Returns `max - min`, or `None` unless both have the same numeric type.
-pub fn spread(min: &Value, max: &Value) -> Option<Value> {
+pub(crate) fn spread(min: &Value, max: &Value) -> Option<Value> {
     Some(match (min, max) {
         (Value::Float(min), Value::Float(max)) => Value::Float(max - min),
         (Value::Integer(min), Value::Integer(max)) => Value::Integer(max.wrapping_sub(*min)),

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 /// How an average behaves until it has seen a full period of values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Warmup {
+pub(crate) enum Warmup {
     /// Exponential from the start, using the number of values seen as the period.
     Exponential,
     /// The arithmetic mean of the values seen.
@@ -163,7 +163,7 @@ impl Efficiency {
 
 /// The state of a technical analysis function for one call and series.
 #[derive(Debug, Clone)]
-pub struct Technical {
+pub(crate) struct Technical {
     kind: Kind,
     /// The number of values still to consume before the first result.
     hold: usize,
@@ -172,7 +172,12 @@ pub struct Technical {
 impl Technical {
     /// Creates the function called `name`, or returns `None` if there is none. `hold` is the number of values
     /// consumed before the first result, and defaults to the function's warmup length.
-    pub fn by_name(name: &str, period: usize, hold: Option<usize>, warmup: Option<Warmup>) -> Option<Self> {
+    pub(crate) fn by_name(
+        name: &str,
+        period: usize,
+        hold: Option<usize>,
+        warmup: Option<Warmup>,
+    ) -> Option<Self> {
         let smooth = warmup.unwrap_or(Warmup::Exponential);
         let averages = |count| vec![Average::new(period, smooth); count];
         // With simple warmup, each nested average starts only after the previous one is warm.
@@ -199,7 +204,7 @@ impl Technical {
     }
 
     /// Consumes a value. Returns `None` during the hold period or if the result is not finite.
-    pub fn next(&mut self, value: f64) -> Option<f64> {
+    pub(crate) fn next(&mut self, value: f64) -> Option<f64> {
         let result = self.kind.next(value);
         if self.hold > 0 {
             self.hold -= 1;

@@ -7,7 +7,7 @@ use super::{Points, float_at};
 use crate::window::{MIN_TIME, Windows};
 
 #[derive(Debug, Clone)]
-pub enum Transform {
+pub(crate) enum Transform {
     /// The rate of change per `unit` nanoseconds.
     Derivative {
         unit: i64,
@@ -32,7 +32,7 @@ pub enum Transform {
 }
 
 impl Transform {
-    pub fn output(&self, input: FieldType) -> FieldType {
+    pub(crate) fn output(&self, input: FieldType) -> FieldType {
         match self {
             Self::Difference { .. } | Self::CumulativeSum => input,
             Self::Elapsed { .. } => FieldType::Integer,
@@ -40,7 +40,7 @@ impl Transform {
         }
     }
 
-    pub fn accepts(&self, input: FieldType) -> bool {
+    pub(crate) fn accepts(&self, input: FieldType) -> bool {
         matches!(self, Self::Elapsed { .. })
             || matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned)
     }
@@ -48,7 +48,7 @@ impl Transform {
 
 /// Evaluates one transformation over one series.
 #[derive(Debug)]
-pub struct Transformer {
+pub(crate) struct Transformer {
     transform: Transform,
     windows: Windows,
     ascending: bool,
@@ -63,7 +63,7 @@ pub struct Transformer {
 }
 
 impl Transformer {
-    pub fn new(transform: Transform, windows: Windows, ascending: bool, input: FieldType) -> Self {
+    pub(crate) fn new(transform: Transform, windows: Windows, ascending: bool, input: FieldType) -> Self {
         Self {
             out: Points::empty(transform.output(input), &[]),
             transform,
@@ -80,7 +80,7 @@ impl Transformer {
     }
 
     /// Consumes points in order, skipping nulls.
-    pub fn push(&mut self, times: &[i64], values: &Column) {
+    pub(crate) fn push(&mut self, times: &[i64], values: &Column) {
         for (row, &time) in times.iter().enumerate() {
             if let Some(value) = values.get(row) {
                 self.push_point(time, value, float_at(values, row).unwrap_or(0.0));
@@ -255,7 +255,7 @@ impl Transformer {
     }
 
     /// Emits the last window of an integral at the end of the series.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if matches!(self.transform, Transform::Integral { .. })
             && let (Some((previous_time, _)), Some((start, _))) = (&self.previous, self.window)
             && *previous_time != start

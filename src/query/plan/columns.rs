@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use tidemark_influxql::ast::{Expr, Field, SelectStatement};
 
 /// Formats an expression for error messages.
-pub fn expr_text(expr: &Expr) -> String {
+pub(crate) fn expr_text(expr: &Expr) -> String {
     expr.to_string()
 }
 
 /// Returns a field's column name: its alias, function name or variable name, or the names in its expression
 /// joined by `_`.
-pub fn field_name(field: &Field) -> String {
+pub(crate) fn field_name(field: &Field) -> String {
     match &field.alias {
         Some(alias) if !alias.is_empty() => alias.clone(),
         _ => expr_name(&field.expr),
@@ -48,7 +48,7 @@ fn collect_names(expr: &Expr, names: &mut Vec<String>) {
 
 /// Returns the fields that become columns. Except in SELECT INTO, each `top` and `bottom` is followed by its
 /// tag arguments.
-pub fn output_fields(statement: &SelectStatement) -> Vec<Field> {
+pub(crate) fn output_fields(statement: &SelectStatement) -> Vec<Field> {
     let mut fields = Vec::with_capacity(statement.fields.len());
     for field in &statement.fields {
         fields.push(field.clone());
@@ -69,7 +69,7 @@ pub fn output_fields(statement: &SelectStatement) -> Vec<Field> {
 
 /// Returns the column names for `fields`. Aliases take precedence, and other duplicates get the suffixes
 /// `_1`, `_2` and so on.
-pub fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
+pub(crate) fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
     let mut used: HashMap<String, u64> = HashMap::new();
     for field in fields {
         if let Some(alias) = &field.alias

@@ -45,7 +45,7 @@ pub fn split(condition: Option<&Expr>, clock: TimeContext) -> Result<(Option<Exp
 
 /// Returns whether the condition only compares names other than `time` with literals. [`split`] returns such
 /// a condition unchanged.
-pub fn is_simple(condition: &Expr) -> bool {
+pub(crate) fn is_simple(condition: &Expr) -> bool {
     let Expr::Binary(binary) = condition else { return false };
     match binary.op {
         BinaryOp::And | BinaryOp::Or => is_simple(&binary.left) && is_simple(&binary.right),
@@ -139,7 +139,7 @@ fn time_range(op: BinaryOp, value: &Expr, clock: TimeContext) -> Result<Bounds> 
 }
 
 /// Returns the Go type name of an expression in InfluxDB's AST, for use in error messages.
-pub fn go_type(expr: &Expr) -> &'static str {
+pub(crate) fn go_type(expr: &Expr) -> &'static str {
     match expr {
         Expr::VarRef(_) => "*influxql.VarRef",
         Expr::Call(_) => "*influxql.Call",
@@ -159,7 +159,7 @@ pub fn go_type(expr: &Expr) -> &'static str {
 }
 
 /// Checks that a condition calls only math functions, each with the right number of arguments.
-pub fn validate(condition: &Expr) -> Result<()> {
+pub(crate) fn validate(condition: &Expr) -> Result<()> {
     match condition {
         Expr::Binary(binary) => {
             validate(&binary.left)?;
@@ -191,7 +191,7 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
 }
 
 /// Folds constant expressions. Also evaluates `now()` if `time_context` is set.
-pub fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
+pub(crate) fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
             if let Some(clock) = clock

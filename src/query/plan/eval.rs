@@ -9,7 +9,7 @@ use crate::error::{QueryError, Result};
 
 /// An expression over the columns of a [`crate::rows::RowBatch`], compiled once.
 #[derive(Debug, Clone)]
-pub struct ColumnExpr {
+pub(crate) struct ColumnExpr {
     program: SeriesProgram,
     /// The batch column index for each of the program's fields.
     columns: Vec<usize>,
@@ -18,7 +18,7 @@ pub struct ColumnExpr {
 impl ColumnExpr {
     /// Compiles an expression. `column_of` maps a reference or call to its column index. It returns
     /// `Some(None)` for a column that is always null, and `None` for other expressions.
-    pub fn compile(
+    pub(crate) fn compile(
         expr: &Expr,
         division: Division,
         column_of: &dyn Fn(&Expr) -> Option<Option<usize>>,
@@ -42,20 +42,20 @@ impl ColumnExpr {
     }
 
     /// Evaluates the expression for each row.
-    pub fn evaluate(&self, times: &[i64], columns: &[Column]) -> Column {
+    pub(crate) fn evaluate(&self, times: &[i64], columns: &[Column]) -> Column {
         let inputs: Vec<Option<&Column>> = self.columns.iter().map(|at| columns.get(*at)).collect();
         self.program.evaluate(times, &inputs)
     }
 
     /// Returns a bitmap of the rows that satisfy the condition.
-    pub fn select(&self, times: &[i64], columns: &[Column]) -> tidemark_engine::model::Bitmap {
+    pub(crate) fn select(&self, times: &[i64], columns: &[Column]) -> tidemark_engine::model::Bitmap {
         let inputs: Vec<Option<&Column>> = self.columns.iter().map(|at| columns.get(*at)).collect();
         self.program.select(times, &inputs)
     }
 }
 
 /// Converts an expression to the engine's form. `leaf` translates references and non-math calls.
-pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Result<ScanExpr> {
+pub(crate) fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Result<ScanExpr> {
     if let Some(found) = leaf(expr) {
         return Ok(found);
     }
@@ -97,7 +97,7 @@ pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Resul
 }
 
 /// Returns the engine's form of an operator; `None` for the regex operators.
-pub fn scan_op(op: BinaryOp) -> Option<ScanOp> {
+pub(crate) fn scan_op(op: BinaryOp) -> Option<ScanOp> {
     Some(match op {
         BinaryOp::Or => ScanOp::Or,
         BinaryOp::And => ScanOp::And,
@@ -120,7 +120,7 @@ pub fn scan_op(op: BinaryOp) -> Option<ScanOp> {
 }
 
 /// Evaluates an expression of literals. Returns `None` if the result is null or a string.
-pub fn eval_constant(expr: &Expr) -> Option<Expr> {
+pub(crate) fn eval_constant(expr: &Expr) -> Option<Expr> {
     let compiled = ColumnExpr::compile(expr, Division::Float, &|_| None).ok()?;
     let column = compiled.evaluate(&[0], &[]);
     if !column.is_present(0) {

@@ -5,25 +5,25 @@ use hashbrown::HashMap;
 use super::types::Type;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Input {
+pub(crate) struct Input {
     pub name: String,
     pub kind: Type,
 }
 
 /// The inputs collected so far. They are indexed by a hash map because a wildcard can add thousands.
 #[derive(Default)]
-pub struct Inputs {
+pub(crate) struct Inputs {
     pub list: Vec<Input>,
     positions: HashMap<Input, usize>,
 }
 
 impl Inputs {
-    pub fn get(&self, name: &str, kind: Type) -> Option<usize> {
+    pub(crate) fn get(&self, name: &str, kind: Type) -> Option<usize> {
         self.positions.get(&Input { name: name.to_string(), kind }).copied()
     }
 
     /// Returns the index of an input, adding the input if it is new.
-    pub fn get_or_insert(&mut self, name: &str, kind: Type) -> usize {
+    pub(crate) fn get_or_insert(&mut self, name: &str, kind: Type) -> usize {
         let input = Input { name: name.to_string(), kind };
         let next = self.list.len();
         let at = *self.positions.entry_ref(&input).or_insert(next);

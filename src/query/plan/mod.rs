@@ -8,24 +8,24 @@
 //!   columns ([`columns`], [`eval`]).
 //! - [`pushdown`] passes a LIMIT down to subqueries.
 
-pub mod calls;
-pub mod columns;
+pub(crate) mod calls;
+pub(crate) mod columns;
 pub mod compile;
 pub mod condition;
-pub mod eval;
-pub mod inputs;
-pub mod partials;
-pub mod placeholders;
+pub(crate) mod eval;
+pub(crate) mod inputs;
+pub(crate) mod partials;
+pub(crate) mod placeholders;
 mod planner;
-pub mod prune;
-pub mod pushdown;
-pub mod rewrite;
-pub mod time_literal;
+pub(crate) mod prune;
+pub(crate) mod pushdown;
+pub(crate) mod rewrite;
+pub(crate) mod time_literal;
 mod tree;
-pub mod types;
-pub mod where_clause;
+pub(crate) mod types;
+pub(crate) mod where_clause;
 
-pub use planner::plan;
-pub use tree::{
-    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, Prefix, SubqueryRead,
+pub(crate) use planner::plan;
+pub(crate) use tree::{
+    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubqueryRead,
 };

@@ -11,14 +11,14 @@ use crate::window::Windows;
 
 /// The distinct partial aggregates that the cores compute.
 #[derive(Debug, Default)]
-pub struct Partials {
+pub(crate) struct Partials {
     pub calls: Vec<PartialCall>,
     positions: HashMap<(usize, PartialKind), usize>,
 }
 
 impl Partials {
     /// Returns the partial aggregates for `calls`, or `None` if any call cannot be pushed down.
-    pub fn for_calls(
+    pub(crate) fn for_calls(
         calls: &[CallPlan],
         aux: &[usize],
         inputs: &[Input],
@@ -54,7 +54,7 @@ impl Partials {
     }
 
     /// Returns the index of a partial aggregate in the cores' results.
-    pub fn position(&self, column: usize, kind: PartialKind) -> Option<usize> {
+    pub(crate) fn position(&self, column: usize, kind: PartialKind) -> Option<usize> {
         self.positions.get(&(column, kind)).copied()
     }
 }

@@ -28,7 +28,7 @@ use crate::functions::fill::fill_value;
 use crate::window::Windows;
 
 /// Builds the plan for a top-level SELECT.
-pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
+pub(crate) async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
     let mut dimensions = resolved.dimensions.clone();
     dimensions.sort();
     dimensions.dedup();

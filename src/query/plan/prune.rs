@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::source::DataSource;
 
 /// Removes the measurements without a selected series from a query and its subqueries.
-pub async fn prune_sources<D: DataSource>(
+pub(crate) async fn prune_sources<D: DataSource>(
     source: &D,
     resolved: &mut Resolved,
     control: &Control,

@@ -28,7 +28,7 @@ const EXPAND_CALL_NS: u64 = 400;
 
 /// A SELECT whose sources, wildcards and types are resolved.
 #[derive(Debug, Clone)]
-pub struct Resolved {
+pub(crate) struct Resolved {
     pub compiled: Compiled,
     /// The fields after wildcard expansion.
     pub fields: Vec<Field>,
@@ -38,14 +38,14 @@ pub struct Resolved {
 }
 
 #[derive(Debug, Clone)]
-pub enum ResolvedSource {
+pub(crate) enum ResolvedSource {
     Measurement(ResolvedMeasurement),
     Subquery(Box<Resolved>),
 }
 
 /// A measurement with its retention policy and schema.
 #[derive(Debug, Clone)]
-pub struct ResolvedMeasurement {
+pub(crate) struct ResolvedMeasurement {
     pub policy: PolicyName,
     pub schema: MeasurementSchema,
     /// Names in the condition that are unknown in `schema` but are fields of this measurement elsewhere in
@@ -54,19 +54,19 @@ pub struct ResolvedMeasurement {
 }
 
 /// Converts inclusive bounds to a half-open range.
-pub fn time_range(start: i64, end: i64) -> TimeRange {
+pub(crate) fn time_range(start: i64, end: i64) -> TimeRange {
     TimeRange::new(start, end.saturating_add(1))
 }
 
 /// Returns the retention policy of a measurement in a
 /// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement).
-pub fn resolve_policy<D: DataSource>(source: &D, measurement: &Measurement) -> Result<PolicyName> {
+pub(crate) fn resolve_policy<D: DataSource>(source: &D, measurement: &Measurement) -> Result<PolicyName> {
     let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
     source.resolve_policy(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }
 
 /// Resolves the sources and wildcards of a query and its subqueries.
-pub fn resolve<'a, D: DataSource>(
+pub(crate) fn resolve<'a, D: DataSource>(
     source: &'a D,
     limits: &'a Limits,
     compiled: Compiled,
@@ -250,7 +250,7 @@ async fn fields_elsewhere<D: DataSource>(
 }
 
 /// Returns the schemas of the measurements that match one source.
-pub async fn schemas<D: DataSource>(
+pub(crate) async fn schemas<D: DataSource>(
     source: &D,
     policy: &PolicyName,
     name: &MeasurementName,
@@ -285,7 +285,7 @@ pub async fn schemas<D: DataSource>(
 }
 
 /// Returns the type of a reference across all `sources`.
-pub fn type_in_sources(sources: &[ResolvedSource], var: &VarRef) -> Type {
+pub(crate) fn type_in_sources(sources: &[ResolvedSource], var: &VarRef) -> Type {
     if let Some(explicit) = var.data_type
         && explicit != tidemark_influxql::ast::DataType::AnyField
     {
@@ -300,7 +300,7 @@ pub fn type_in_sources(sources: &[ResolvedSource], var: &VarRef) -> Type {
 }
 
 /// Returns the type of a field or tag in a measurement.
-pub fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
+pub(crate) fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
     let name = name.as_bytes();
     let mut var_type = Type::Unknown;
     // Both lists are sorted, and may be long.
@@ -315,7 +315,7 @@ pub fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
 }
 
 impl Resolved {
-    pub fn type_of(&self, expr: &Expr) -> Result<Type> {
+    pub(crate) fn type_of(&self, expr: &Expr) -> Result<Type> {
         type_of(expr, &|var| type_in_sources(&self.sources, var))
     }
 
@@ -563,7 +563,7 @@ fn is_expandable(function: &str, var_type: Type) -> bool {
 }
 
 /// Collects the outermost non-math calls in an expression.
-pub fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
+pub(crate) fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {
             call.args.iter().for_each(|argument| collect_calls(argument, calls));
@@ -579,7 +579,7 @@ pub fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
 }
 
 /// Collects the references in an expression that are not arguments of a non-math call.
-pub fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
+pub(crate) fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {
             call.args.iter().for_each(|argument| collect_refs(argument, refs));

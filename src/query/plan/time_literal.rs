@@ -11,7 +11,7 @@ use crate::error::{QueryError, Result};
 use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Returns whether a string starts with a date in the form `YYYY-MM-DD`.
-pub fn is_time_literal(text: &str) -> bool {
+pub(crate) fn is_time_literal(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() >= 10
         && bytes[..10].iter().enumerate().all(|(at, byte)| match at {
@@ -21,7 +21,7 @@ pub fn is_time_literal(text: &str) -> bool {
 }
 
 /// Returns the nanoseconds of a time literal. A literal without an offset is in `zone`, or else in UTC.
-pub fn time_literal(text: &str, zone: Option<Zone>) -> Result<i64> {
+pub(crate) fn time_literal(text: &str, zone: Option<Zone>) -> Result<i64> {
     let (local, offset) = parse(text).ok_or_else(|| QueryError::statement("invalid timestamp string"))?;
     nanos(match (offset, zone) {
         (Some(offset), _) => local - offset,

@@ -15,7 +15,7 @@ use crate::window::Windows;
 
 /// The plan of one SELECT.
 #[derive(Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// Columns read from the sources, in order.
     pub inputs: Vec<Input>,
     /// The GROUP BY tags, starting with those of the outer query.
@@ -54,14 +54,14 @@ pub struct Plan {
 }
 
 #[derive(Debug)]
-pub enum PlannedSource {
+pub(crate) enum PlannedSource {
     Measurement(Box<MeasurementScan>),
     Subquery(Box<SubqueryRead>),
 }
 
 /// The scan of one measurement.
 #[derive(Debug, Clone)]
-pub struct MeasurementScan {
+pub(crate) struct MeasurementScan {
     pub measurement: ResolvedMeasurement,
     pub series: Option<TagFilter>,
     pub rows: Option<ScanExpr>,
@@ -72,7 +72,7 @@ pub struct MeasurementScan {
 
 /// A subquery and the mapping from its output columns to the outer query's inputs.
 #[derive(Debug)]
-pub struct SubqueryRead {
+pub(crate) struct SubqueryRead {
     pub plan: Plan,
     /// The outer query's condition, evaluated on the subquery's output columns.
     pub filter: Option<ColumnExpr>,
@@ -84,7 +84,7 @@ pub struct SubqueryRead {
 
 /// The source of an output column's values.
 #[derive(Debug)]
-pub enum Output {
+pub(crate) enum Output {
     /// The unmodified result of a call.
     Call(usize),
     /// An auxiliary column, by index into [`Plan::aux`].
@@ -101,14 +101,14 @@ pub enum Output {
 impl Plan {
     /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
     #[inline]
-    pub fn is_regrouped(&self) -> bool {
+    pub(crate) fn is_regrouped(&self) -> bool {
         self.outer_dimensions < self.dimensions.len()
     }
 
     /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
     /// windows count too, and a range of years has millions of them.
     #[inline]
-    pub fn rows_needed(&self) -> u64 {
+    pub(crate) fn rows_needed(&self) -> u64 {
         match self.limit {
             _ if self.is_regrouped() => self.regrouped_rows_max,
             0 => u64::MAX,
@@ -117,7 +117,7 @@ impl Plan {
     }
 
     /// Returns whether there is a single source, and a single source in every subquery.
-    pub fn reads_one_measurement(&self) -> bool {
+    pub(crate) fn reads_one_measurement(&self) -> bool {
         match self.sources.as_slice() {
             [PlannedSource::Measurement(_)] => true,
             [PlannedSource::Subquery(read)] => read.plan.reads_one_measurement(),
@@ -125,21 +125,21 @@ impl Plan {
         }
     }
 
-    pub fn reads_subquery(&self) -> bool {
+    pub(crate) fn reads_subquery(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, PlannedSource::Subquery(_)))
     }
 }
 
 /// One call of the select list.
 #[derive(Debug)]
-pub struct CallPlan {
+pub(crate) struct CallPlan {
     pub node: CallNode,
     /// The result type.
     pub output: FieldType,
 }
 
 #[derive(Debug)]
-pub enum CallNode {
+pub(crate) enum CallNode {
     Reduce {
         function: Reduce,
         input: CallInput,
@@ -164,7 +164,7 @@ pub enum CallNode {
 }
 
 #[derive(Debug)]
-pub enum CallInput {
+pub(crate) enum CallInput {
     /// An index into [`Plan::inputs`].
     Column(usize),
     Call(Box<CallPlan>),
@@ -172,7 +172,7 @@ pub enum CallInput {
 
 /// The part of each series that a subquery produces in place of a fill that is too large.
 #[derive(Debug, Clone, Copy)]
-pub struct Prefix {
+pub(crate) struct Prefix {
     pub rows: u64,
     /// The number of windows in the complete fill.
     pub windows: u64,

@@ -7,7 +7,7 @@ use crate::error::{QueryError, Result};
 
 /// The type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Type {
+pub(crate) enum Type {
     Unknown,
     Float,
     Integer,
@@ -20,7 +20,7 @@ pub enum Type {
 impl Type {
     /// Returns the type with the higher precedence. From highest to lowest: float, integer, unsigned, string,
     /// boolean, tag.
-    pub fn promote(self, other: Self) -> Self {
+    pub(crate) fn promote(self, other: Self) -> Self {
         if self.rank() >= other.rank() { self } else { other }
     }
 
@@ -37,7 +37,7 @@ impl Type {
     }
 
     /// Returns the name used in error messages.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
             Self::Float => "float",
@@ -51,7 +51,7 @@ impl Type {
 
     /// Returns the column type that stores this type. Tags are stored as strings.
     #[inline]
-    pub fn field_type(self) -> Option<FieldType> {
+    pub(crate) fn field_type(self) -> Option<FieldType> {
         Some(match self {
             Self::Unknown => return None,
             Self::Float => FieldType::Float,
@@ -62,7 +62,7 @@ impl Type {
         })
     }
 
-    pub fn is_number(self) -> bool {
+    pub(crate) fn is_number(self) -> bool {
         matches!(self, Self::Float | Self::Integer | Self::Unsigned)
     }
 }
@@ -94,7 +94,7 @@ impl From<DataType> for Type {
 }
 
 /// Converts a type to the AST's `::type` annotation.
-pub fn data_type(var_type: Type) -> Option<DataType> {
+pub(crate) fn data_type(var_type: Type) -> Option<DataType> {
     Some(match var_type {
         Type::Unknown => return None,
         Type::Float => DataType::Float,
@@ -108,7 +108,7 @@ pub fn data_type(var_type: Type) -> Option<DataType> {
 
 /// Returns whether `name` is a math function. These operate row by row and may appear anywhere in an
 /// expression.
-pub fn is_math_function(name: &str) -> bool {
+pub(crate) fn is_math_function(name: &str) -> bool {
     matches!(
         name,
         "abs"
@@ -133,18 +133,21 @@ pub fn is_math_function(name: &str) -> bool {
 }
 
 /// Returns the number of arguments that a math function takes.
-pub fn math_argument_count(name: &str) -> usize {
+pub(crate) fn math_argument_count(name: &str) -> usize {
     if matches!(name, "atan2" | "pow" | "log") { 2 } else { 1 }
 }
 
 /// Returns whether `name` is a selector, which picks points instead of aggregating them.
-pub fn is_selector(name: &str) -> bool {
+pub(crate) fn is_selector(name: &str) -> bool {
     matches!(name, "first" | "last" | "min" | "max" | "percentile" | "sample" | "top" | "bottom")
 }
 
 /// Returns the type of an expression, or an error if its operands are incompatible. `resolve` returns the
 /// type of a reference.
-pub fn type_of(expr: &Expr, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
+pub(crate) fn type_of(
+    expr: &Expr,
+    resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type,
+) -> Result<Type> {
     Ok(match expr {
         Expr::VarRef(var) => resolve(var),
         Expr::Call(call) => return call_type(call, resolve),

@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::tag_filter::regex_filter;
 
 /// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
-pub fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
+pub(crate) fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
     let kind_of = |var: &VarRef| {
         let kind = type_in_sources(sources, var);
         (var.data_type.is_none() && !var.is_time() && kind != Type::Tag).then(|| data_type(kind))?
@@ -35,7 +35,7 @@ pub fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> 
 }
 
 /// Splits a condition into a series filter and a row filter.
-pub fn split_condition(
+pub(crate) fn split_condition(
     condition: &Expr,
     measurement: &ResolvedMeasurement,
 ) -> Result<(Option<TagFilter>, Option<ScanExpr>)> {
@@ -159,7 +159,7 @@ fn compare_tags(
 }
 
 /// Converts a condition to a series filter. Returns `None` unless it only compares tags with literals.
-pub fn tag_filter(condition: &Expr, measurement: &ResolvedMeasurement) -> Option<TagFilter> {
+pub(crate) fn tag_filter(condition: &Expr, measurement: &ResolvedMeasurement) -> Option<TagFilter> {
     match condition.unparenthesized() {
         Expr::Boolean(constant) => Some(TagFilter::Constant(*constant)),
         Expr::Binary(binary) => match binary.op {

@@ -46,7 +46,7 @@ impl MeasurementFilter {
     }
 
     /// Groups the sources of a resolved statement by database and retention policy.
-    pub fn by_policy(
+    pub(crate) fn by_policy(
         sources: &[Source],
         request: &ShowContext<'_>,
         source: &impl DataSource,
@@ -85,7 +85,7 @@ impl MeasurementFilter {
     }
 
     #[inline]
-    pub fn contains(&self, name: &[u8]) -> bool {
+    pub(crate) fn contains(&self, name: &[u8]) -> bool {
         self.all
             || self.exact.iter().any(|exact| exact == name)
             || self.patterns.iter().any(|pattern| pattern.is_match(name))
@@ -122,7 +122,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    pub fn new(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
+    pub(crate) fn new(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
         let condition = Self::split(condition, request)?;
         // An invalid series filter is rejected even if there are no series.
         if let Some(expr) = &condition.expr {
@@ -258,7 +258,7 @@ fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
 ///
 /// If `count_max` is not 0, only that many leading series are required. They are ordered by tags, or by key
 /// if there is a time range.
-pub async fn series(
+pub(crate) async fn series(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
@@ -285,7 +285,7 @@ pub async fn series(
 
 /// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, only
 /// that many leading values are required per measurement.
-pub async fn tag_values_where(
+pub(crate) async fn tag_values_where(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
@@ -309,7 +309,7 @@ pub async fn tag_values_where(
 }
 
 /// Returns (measurement, tag key, value) for all series.
-pub async fn tag_values(
+pub(crate) async fn tag_values(
     source: &impl DataSource,
     policy: &PolicyName,
     keys: Vec<Vec<u8>>,
@@ -320,7 +320,7 @@ pub async fn tag_values(
 }
 
 /// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.
-pub async fn cost(
+pub(crate) async fn cost(
     source: &impl DataSource,
     policy: &PolicyName,
     request: &ShowContext<'_>,

@@ -21,7 +21,7 @@ type Fields = BTreeMap<Vec<u8>, Value>;
 
 /// Stores rows by retention policy and series.
 #[derive(Debug, Default)]
-pub struct MemorySource {
+pub(crate) struct MemorySource {
     /// Database → (default retention policy, retention policies).
     databases: BTreeMap<String, (String, Vec<String>)>,
     rows: BTreeMap<PolicyName, BTreeMap<Vec<u8>, BTreeMap<i64, Fields>>>,
@@ -39,13 +39,13 @@ const CHUNK_ROWS: usize = 7;
 const GROUP_SPAN: i64 = 7 * 86_400_000_000_000;
 
 impl MemorySource {
-    pub fn create_database(&mut self, name: &str) {
+    pub(crate) fn create_database(&mut self, name: &str) {
         self.databases
             .entry(name.to_string())
             .or_insert_with(|| ("autogen".to_string(), vec!["autogen".to_string()]));
     }
 
-    pub fn create_retention_policy(&mut self, database: &str, name: &str, default: bool) {
+    pub(crate) fn create_retention_policy(&mut self, database: &str, name: &str, default: bool) {
         self.create_database(database);
         if let Some((default_policy, policies)) = self.databases.get_mut(database) {
             if default {
@@ -57,7 +57,7 @@ impl MemorySource {
         }
     }
 
-    pub fn write(&mut self, policy: &PolicyName, key: &[u8], time: i64, fields: Fields) {
+    pub(crate) fn write(&mut self, policy: &PolicyName, key: &[u8], time: i64, fields: Fields) {
         let rows = self.rows.entry(policy.clone()).or_default();
         let row = rows.entry(key.to_vec()).or_default().entry(time).or_default();
         row.extend(fields);

@@ -33,7 +33,7 @@ pub async fn merge_schema_replies(
 
 /// Merges schemas by measurement, keeping every field type and tag key. `from` may repeat a measurement. The
 /// merge takes a single pass because there can be 100,000 measurements.
-pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
+pub(crate) fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
     from.sort_by(|a, b| a.measurement.cmp(&b.measurement));
     let mut existing = std::mem::take(into).into_iter().peekable();
     into.reserve(existing.len().max(from.len()));

@@ -11,7 +11,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, Schema
 use super::error::Result;
 
 #[cfg(any(test, feature = "sim"))]
-pub mod memory;
+pub(crate) mod memory;
 pub mod merge_schema;
 
 /// The names of a database and one of its retention policies, both known to exist.

@@ -14,16 +14,16 @@ use glommio::timer::Timer;
 const BACKOFF_FACTOR: u32 = 10;
 
 /// A set of timers that stay armed until they fire or are reset.
-pub struct Alarm(RefCell<Vec<Timer>>);
+pub(crate) struct Alarm(RefCell<Vec<Timer>>);
 
 impl Alarm {
     /// Creates an alarm with `timers` unarmed timers.
-    pub fn new(timers: usize) -> Self {
+    pub(crate) fn new(timers: usize) -> Self {
         Self(RefCell::new((0..timers).map(|_| Timer::new(Duration::ZERO)).collect()))
     }
 
     /// Arms the first timer to fire after `first`, and the others at exponentially longer delays.
-    pub fn set(&self, first: Duration) {
+    pub(crate) fn set(&self, first: Duration) {
         let mut after = first;
         for timer in self.0.borrow_mut().iter_mut() {
             timer.reset(after);

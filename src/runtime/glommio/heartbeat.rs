@@ -13,7 +13,7 @@ use crate::HOUSEKEEPING_INTERVAL;
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
 /// to 3 ms if a hypervisor evicts the guest's pages within seconds.
-pub const FAST_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const FAST_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_BEATS: u32 = 10;
 /// After this many heartbeats without work, the interval grows from [`HOUSEKEEPING_INTERVAL`] to
 /// `IDLE_INTERVAL`.
@@ -21,7 +21,7 @@ const BEATS_UNTIL_IDLE: u32 = 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The heartbeat state of one core.
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     started: Instant,
     /// Heartbeats since the last work.
     idle_beats: Cell<u32>,
@@ -31,18 +31,18 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub fn new() -> Rc<Self> {
+    pub(crate) fn new() -> Rc<Self> {
         let (idle_beats, waiting, wakes) = Default::default();
         Rc::new(Self { started: Instant::now(), idle_beats, waiting, wakes })
     }
 
     /// Records that the core has work again after a pause.
-    pub fn record_work(&self) {
+    pub(crate) fn record_work(&self) {
         self.set_idle(0);
     }
 
     /// Records traffic with other nodes, which expect a message every [`HOUSEKEEPING_INTERVAL`].
-    pub fn record_peer_traffic(&self) {
+    pub(crate) fn record_peer_traffic(&self) {
         self.set_idle(self.idle_beats.get().min(FAST_BEATS));
     }
 
@@ -57,7 +57,7 @@ impl Heartbeat {
     }
 
     /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
-    pub async fn run(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
+    pub(crate) async fn run(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
             alarm.set(interval * 2);
@@ -67,7 +67,7 @@ impl Heartbeat {
     }
 
     /// Waits for the next housekeeping tick.
-    pub async fn next_tick(self: Rc<Self>) {
+    pub(crate) async fn next_tick(self: Rc<Self>) {
         self.wait_aligned(self.interval()).await;
     }
 

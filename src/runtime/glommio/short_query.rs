@@ -18,14 +18,14 @@ use crate::LocalFuture;
 /// A query that has run for this long on a core is demoted behind shorter ones. Under ingest load the rest of
 /// it then takes seven times as long, so interactive queries must finish within this time even on a slow
 /// machine.
-pub const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
+pub(crate) const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 
 /// A short query that yields while still runnable is polled again until it has run for this long in a row.
 const SHORT_QUERY_SLICE: Duration = Duration::from_micros(750);
 
 /// A query in the interactive queue. It moves to the queue for long queries once it has run for
 /// [`SHORT_QUERY_MAX`] or marks itself as long.
-pub struct ShortQuery {
+pub(crate) struct ShortQuery {
     task: Option<LocalFuture<()>>,
     run_time: Duration,
     wake_tracker: Option<(Arc<WakeTracker>, Waker)>,
@@ -36,7 +36,7 @@ pub struct ShortQuery {
 }
 
 impl ShortQuery {
-    pub fn new(
+    pub(crate) fn new(
         task: LocalFuture<()>,
         ticker: Rc<Ticker>,
         long_queue: TaskQueueHandle,
@@ -54,7 +54,7 @@ impl ShortQuery {
     }
 
     /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
-    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (woken, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
         let mut start = Instant::now();
         self.ticker.before_poll();
@@ -82,7 +82,7 @@ impl ShortQuery {
 
     /// Converts the query into a standalone task. Discards the cached waker, which belongs to the task that
     /// polled the query until now.
-    pub fn into_task(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+    pub(crate) fn into_task(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
         self.wake_tracker = None;
         poll_fn(move |cx| {
             let polled = self.poll(cx);

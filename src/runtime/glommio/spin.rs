@@ -12,7 +12,7 @@ use super::ticker::Ticker;
 
 /// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
 /// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
-pub const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
+pub(crate) const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
 
 /// Time for a client on the same machine to wake up, read a response, and send its next query.
 const SPIN_TIME: Duration = Duration::from_micros(100);
@@ -22,7 +22,7 @@ const SPIN_TIME: Duration = Duration::from_micros(100);
 const TICK: Duration = SPIN_BEFORE_PARK.checked_div(4).expect("four is not zero").saturating_mul(3);
 
 /// Keeps one core from sleeping.
-pub struct Spinner {
+pub(crate) struct Spinner {
     queue: TaskQueueHandle,
     until: Cell<Instant>,
     is_ticking: Cell<bool>,
@@ -31,13 +31,13 @@ pub struct Spinner {
 }
 
 impl Spinner {
-    pub fn new(queue: TaskQueueHandle, others: Rc<Ticker>) -> Rc<Self> {
+    pub(crate) fn new(queue: TaskQueueHandle, others: Rc<Ticker>) -> Rc<Self> {
         Rc::new(Self { queue, until: Cell::new(Instant::now()), is_ticking: Cell::new(false), others })
     }
 
     /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while there is other work, which keeps
     /// the core awake anyway and whose sender may need the CPU.
-    pub fn keep_awake(self: &Rc<Self>) {
+    pub(crate) fn keep_awake(self: &Rc<Self>) {
         if self.others.is_active.get() {
             return;
         }

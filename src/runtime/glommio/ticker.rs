@@ -34,7 +34,7 @@ const TICK: Duration = Duration::from_millis(10);
 const TICK_IDLE_MAX: Duration = Duration::from_millis(20);
 
 /// A periodic timer that stops after some time without work.
-pub struct Ticker {
+pub(crate) struct Ticker {
     queue: TaskQueueHandle,
     interval: Duration,
     /// How long the timer keeps running without work.
@@ -78,7 +78,7 @@ impl CpuYielder {
 
 impl Ticker {
     /// Creates the ticker for queries, linked to the ticker for other work.
-    pub fn for_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
+    pub(crate) fn for_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
         let linked = Some(Rc::clone(others));
         let ticker =
             Self::new(queue, &others.heartbeat, QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_YIELD_BACKOFF);
@@ -86,7 +86,7 @@ impl Ticker {
     }
 
     /// Creates the ticker for non-query work.
-    pub fn for_other_work(queue: TaskQueueHandle, heartbeat: &Rc<Heartbeat>) -> Rc<Self> {
+    pub(crate) fn for_other_work(queue: TaskQueueHandle, heartbeat: &Rc<Heartbeat>) -> Rc<Self> {
         Rc::new(Self::new(queue, heartbeat, TICK, TICK_IDLE_MAX, YIELD_BACKOFF))
     }
 
@@ -118,7 +118,7 @@ impl Ticker {
 
     /// Records activity and starts the timer if needed. This runs before every poll, so it avoids reading the
     /// clock.
-    pub fn before_poll(self: &Rc<Self>) {
+    pub(crate) fn before_poll(self: &Rc<Self>) {
         self.idle.set(Duration::ZERO);
         if self.is_active.replace(true) {
             return;
@@ -140,7 +140,7 @@ impl Ticker {
 
     /// Stops the timer early if the running task, which has no more work, is the only one that uses this
     /// ticker.
-    pub fn mark_idle(&self) {
+    pub(crate) fn mark_idle(&self) {
         if self.tasks.get() <= 1 {
             self.idle.set(self.idle_max);
         }
@@ -158,7 +158,7 @@ impl Ticker {
 
     /// If the time slice has expired, yields the CPU when needed and arms a one-shot timer. Call this after
     /// every poll.
-    pub fn after_poll(self: &Rc<Self>) {
+    pub(crate) fn after_poll(self: &Rc<Self>) {
         if !glommio::executor().need_preempt() {
             return;
         }
@@ -180,10 +180,10 @@ impl Ticker {
 }
 
 /// Registers a task with a ticker until dropped.
-pub struct TickerGuard(Rc<Ticker>);
+pub(crate) struct TickerGuard(Rc<Ticker>);
 
 impl TickerGuard {
-    pub fn new(ticker: Rc<Ticker>) -> Self {
+    pub(crate) fn new(ticker: Rc<Ticker>) -> Self {
         ticker.tasks.set(ticker.tasks.get() + 1);
         Self(ticker)
     }
@@ -204,7 +204,7 @@ impl Deref for TickerGuard {
 }
 
 /// Wraps `task` so that `ticker` runs while the task is active.
-pub fn with_ticker(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+pub(crate) fn with_ticker(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
     let ticker = TickerGuard::new(ticker);
     poll_fn(move |cx| {
         ticker.before_poll();

@@ -2,7 +2,7 @@
 
 pub mod identity;
 pub mod join;
-pub mod offline;
+pub(crate) mod offline;
 pub mod open;
-pub mod resources;
-pub mod wal_link;
+pub(crate) mod resources;
+pub(crate) mod wal_link;

@@ -5,7 +5,7 @@ use std::path::Path;
 use tidemark_config::Config;
 
 /// Disables background services and all client listeners except a Unix socket for the current user.
-pub fn receive_only(config: &mut Config, socket: &Path) {
+pub(crate) fn receive_only(config: &mut Config, socket: &Path) {
     "127.0.0.1:0".clone_into(&mut config.bind_address);
     config.http.enabled = false;
     config.http.auth_enabled = false;
@@ -28,7 +28,7 @@ pub fn receive_only(config: &mut Config, socket: &Path) {
 
 /// Asks the kernel to kill this process when its parent exits, so that a rerun of the tool can lock the
 /// directories.
-pub fn exit_with_parent() {
+pub(crate) fn exit_with_parent() {
     // SAFETY: this `prctl` call takes only integers and does not access memory.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
 }

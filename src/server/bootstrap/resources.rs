@@ -13,7 +13,7 @@ use tidemark_tools::{is_backup, is_data_directory};
 use super::wal_link::{claim_wal, link_wal, wal_ids};
 
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
-pub const CORE_BYTES_MIN: u64 = 64 << 20;
+pub(crate) const CORE_BYTES_MIN: u64 = 64 << 20;
 
 /// By default, at most one core is started for each this many bytes of host memory.
 const HOST_BYTES_PER_CORE: u64 = 128 << 20;
@@ -23,7 +23,7 @@ const FILES_OPEN_MIN: usize = 8;
 
 /// The resources allocated to the cores.
 #[derive(Debug, Clone)]
-pub struct Resources {
+pub(crate) struct Resources {
     pub cores: usize,
     /// Total memory budget of one core.
     pub core_bytes: u64,
@@ -35,7 +35,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    pub fn divide(config: &Config, host: &Host) -> Result<Self, String> {
+    pub(crate) fn divide(config: &Config, host: &Host) -> Result<Self, String> {
         // Leave half of the memory for allocator overhead, stacks, socket buffers and the page cache.
         let memory = match config.engine.memory.0 {
             0 => host.memory_bytes / 2,
@@ -76,14 +76,14 @@ impl Resources {
 }
 
 /// A node's directories, created and locked. Dropping the value releases the lock.
-pub struct Dirs {
+pub(crate) struct Dirs {
     pub data: PathBuf,
     pub meta: PathBuf,
     _lock: fs::File,
 }
 
 impl Dirs {
-    pub fn open(config: &Config) -> Result<Self, String> {
+    pub(crate) fn open(config: &Config) -> Result<Self, String> {
         let path_error =
             |action: &str, path: &Path, error: io::Error| format!("{action} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
@@ -111,14 +111,14 @@ impl Dirs {
     }
 
     /// Returns the IDs of the existing WALs.
-    pub fn wal_ids(&self) -> Vec<u64> {
+    pub(crate) fn wal_ids(&self) -> Vec<u64> {
         wal_ids(&self.data.join("wal"))
     }
 }
 
 /// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory
 /// itself keeps its mode if it also holds other things, since it may be shared.
-pub fn restrict_meta(meta: &Path) {
+pub(crate) fn restrict_meta(meta: &Path) {
     let restrict = |path: &Path, mode| {
         if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode))
             && error.kind() != io::ErrorKind::NotFound
@@ -230,7 +230,7 @@ fn lock(dir: &Path) -> Result<fs::File, String> {
 }
 
 /// Resolves a Unix group name or number to its ID. Returns `None` for an empty string.
-pub fn group_id(group: &str) -> Result<Option<u32>, String> {
+pub(crate) fn group_id(group: &str) -> Result<Option<u32>, String> {
     if group.is_empty() {
         return Ok(None);
     }

@@ -16,7 +16,7 @@ const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
 
 /// Returns the ids of the WALs in a directory, in ascending order.
-pub fn wal_ids(dir: &Path) -> Vec<u64> {
+pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     // A WAL is a directory named after a core. Anything else, such as a copy named after a date, is not
     // replayed or emptied.
@@ -33,7 +33,7 @@ pub fn wal_ids(dir: &Path) -> Vec<u64> {
 /// Points `link` at the directory `wal`. An existing link is changed only if the WAL was moved or copied
 /// there, since the server would otherwise start without acknowledged writes. `is_new` means that the node
 /// has no data yet.
-pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
+pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
     let with_path = |error: io::Error| format!("{}: {error}", link.display());
     let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
     let is_empty = wal_ids(&wal).is_empty() && !is_new;
@@ -116,7 +116,7 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
 
 /// Stamps the linked WAL for this run. Fails if another data directory still uses it, because this server
 /// would delete segments that the other one needs.
-pub fn claim_wal(link: &Path) -> Result<(), String> {
+pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
     if !link.is_symlink() {
         return Ok(());
     }

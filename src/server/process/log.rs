@@ -22,7 +22,7 @@ const LINES_MAX: usize = 10_000;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to the thread that writes log lines.
-pub struct LineWriter {
+pub(crate) struct LineWriter {
     /// An empty line is a flush marker, which the thread acknowledges on `written`.
     lines: flume::Sender<String>,
     written: flume::Receiver<()>,
@@ -32,7 +32,7 @@ pub struct LineWriter {
 
 impl LineWriter {
     /// Starts a thread that appends lines to `file`, or writes them to standard error.
-    pub fn start(file: Option<&Path>) -> std::io::Result<Self> {
+    pub(crate) fn start(file: Option<&Path>) -> std::io::Result<Self> {
         let mut out: Box<dyn Write + Send> = match file {
             None => Box::new(std::io::stderr()),
             Some(path) => Box::new(open(path)?),
@@ -57,19 +57,19 @@ impl LineWriter {
     }
 
     /// Reopens the file after log rotation. On error, the old file stays in use.
-    pub fn reopen(&self) -> std::io::Result<()> {
+    pub(crate) fn reopen(&self) -> std::io::Result<()> {
         if let Some((path, reopen)) = &self.file {
             let _ = reopen.send(open(path)?);
         }
         Ok(())
     }
 
-    pub fn sender(&self) -> flume::Sender<String> {
+    pub(crate) fn sender(&self) -> flume::Sender<String> {
         self.lines.clone()
     }
 
     /// Waits, with a timeout, until all queued lines are written.
-    pub fn drain(&self) {
+    pub(crate) fn drain(&self) {
         if self.lines.send_timeout(String::new(), DRAIN_TIMEOUT).is_ok() {
             let _ = self.written.recv_timeout(DRAIN_TIMEOUT);
         }
@@ -81,7 +81,7 @@ fn open(path: &Path) -> std::io::Result<File> {
 }
 
 /// Buffers one event and queues it for the log thread when dropped.
-pub struct EventWriter {
+pub(crate) struct EventWriter {
     lines: flume::Sender<String>,
     text: Vec<u8>,
 }
@@ -118,7 +118,7 @@ impl MakeWriter<'_> for Events {
 }
 
 /// Starts logging to standard error in the configured format. Warnings and errors also go to `recent`.
-pub fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result<LineWriter> {
+pub(crate) fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result<LineWriter> {
     use std::io::IsTerminal;
     let writer = LineWriter::start(None)?;
     let level = match config.level.to_ascii_lowercase().as_str() {

@@ -1,8 +1,8 @@
 //! Integration with the operating system: signals, PID file, systemd and logging.
 
-pub mod log;
-pub mod pidfile;
-pub mod progress;
-pub mod recent_logs;
-pub mod signals;
-pub mod systemd;
+pub(crate) mod log;
+pub(crate) mod pidfile;
+pub(crate) mod progress;
+pub(crate) mod recent_logs;
+pub(crate) mod signals;
+pub(crate) mod systemd;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const PID_BYTES_MAX: u64 = 16;
 
 /// A PID file that stays locked while the server runs and is removed on drop.
-pub struct Pidfile {
+pub(crate) struct Pidfile {
     path: PathBuf,
     locked: File,
 }
@@ -18,7 +18,7 @@ pub struct Pidfile {
 impl Pidfile {
     /// Writes the PID file, replacing a stale one. Fails if a running server holds it, if it is a symbolic
     /// link, or if it contains anything but a process ID.
-    pub fn write(path: &Path) -> Result<Self, String> {
+    pub(crate) fn write(path: &Path) -> Result<Self, String> {
         let with_path = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(with_path)?;

@@ -16,13 +16,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 const BAR_WIDTH: usize = 40;
 
 /// Reports progress until dropped.
-pub struct Progress {
+pub(crate) struct Progress {
     end: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Progress {
-    pub fn watch(gauges: ReplayGauges) -> Self {
+    pub(crate) fn watch(gauges: ReplayGauges) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
             if ended.recv_timeout(INITIAL_DELAY) != Err(RecvTimeoutError::Timeout) {

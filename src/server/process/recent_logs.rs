@@ -15,7 +15,7 @@ const LINES_MAX: usize = 200;
 
 /// A ring buffer of log lines, implemented as a bounded channel.
 #[derive(Clone)]
-pub struct RecentWarnings {
+pub(crate) struct RecentWarnings {
     sender: flume::Sender<Warning>,
     receiver: flume::Receiver<Warning>,
 }
@@ -36,7 +36,7 @@ impl RecentWarnings {
     }
 
     /// Returns the lines, oldest first. Lines logged during the call may end up out of order.
-    pub fn list(&self) -> Vec<Warning> {
+    pub(crate) fn list(&self) -> Vec<Warning> {
         let lines: Vec<_> = self.receiver.drain().collect();
         lines.iter().cloned().for_each(|line| self.add(line));
         lines

@@ -10,7 +10,7 @@ use tidemark_cli::errln;
 
 /// The action that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SignalAction {
+pub(crate) enum SignalAction {
     /// SIGTERM or SIGINT.
     Shutdown,
     /// SIGHUP: reopen logs and reload certificates.
@@ -19,11 +19,11 @@ pub enum SignalAction {
 
 /// The process's signal receiver.
 #[derive(Clone)]
-pub struct Signals(flume::Receiver<SignalAction>);
+pub(crate) struct Signals(flume::Receiver<SignalAction>);
 
 impl Signals {
     /// Installs handlers for SIGINT, SIGTERM and SIGHUP, which then no longer terminate the process.
-    pub fn watch() -> io::Result<Self> {
+    pub(crate) fn watch() -> io::Result<Self> {
         let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM, SIGHUP])?;
         let (sender, receiver) = flume::unbounded();
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -38,7 +38,7 @@ impl Signals {
     }
 
     /// Waits for the next signal.
-    pub async fn next(&self) -> SignalAction {
+    pub(crate) async fn next(&self) -> SignalAction {
         match self.0.recv_async().await {
             Ok(action) => action,
             // The signal thread runs until the process exits.
@@ -47,12 +47,12 @@ impl Signals {
     }
 
     /// Waits for a shutdown signal.
-    pub async fn wait_for_shutdown(&self) {
+    pub(crate) async fn wait_for_shutdown(&self) {
         while self.next().await != SignalAction::Shutdown {}
     }
 
     /// Starts a watchdog that exits the process at `deadline` or on a second shutdown signal.
-    pub fn force_exit_at(self, deadline: Instant) {
+    pub(crate) fn force_exit_at(self, deadline: Instant) {
         let watch = std::thread::Builder::new().name("hard-stop".to_owned()).spawn(move || {
             let reason = loop {
                 let left = deadline.saturating_duration_since(Instant::now());

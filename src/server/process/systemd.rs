@@ -7,11 +7,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// States defined by the `sd_notify` protocol.
-pub const READY: &str = "READY=1";
-pub const STOPPING: &str = "STOPPING=1";
+pub(crate) const READY: &str = "READY=1";
+pub(crate) const STOPPING: &str = "STOPPING=1";
 
 /// Notifies systemd if `NOTIFY_SOCKET` is set. A failure is only logged.
-pub fn notify(state: &str) {
+pub(crate) fn notify(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, state) {
         tracing::warn!(%error, ?socket, state, "failed to notify systemd");

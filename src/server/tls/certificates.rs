@@ -12,42 +12,42 @@ type Tls = Option<Arc<rustls::ServerConfig>>;
 
 /// Certificates loaded once and shared by all cores.
 #[derive(Clone, Default)]
-pub struct Certificates {
+pub(crate) struct Certificates {
     /// Set if HTTPS is enabled.
     http: Tls,
     inputs: InputTls,
 }
 
 impl Certificates {
-    pub fn read(config: &Config) -> Result<Self, String> {
+    pub(crate) fn read(config: &Config) -> Result<Self, String> {
         Ok(Self { http: tls::for_http(config)?, inputs: tls::for_inputs(config)? })
     }
 }
 
 /// The certificates that a core currently presents to clients.
 #[derive(Clone)]
-pub struct ActiveCertificates(Rc<RefCell<Certificates>>);
+pub(crate) struct ActiveCertificates(Rc<RefCell<Certificates>>);
 
 impl ActiveCertificates {
-    pub fn new(certificates: Certificates) -> Self {
+    pub(crate) fn new(certificates: Certificates) -> Self {
         Self(Rc::new(RefCell::new(certificates)))
     }
 
-    pub fn replace(&self, certificates: Certificates) {
+    pub(crate) fn replace(&self, certificates: Certificates) {
         *self.0.borrow_mut() = certificates;
     }
 
-    pub fn http(&self) -> Tls {
+    pub(crate) fn http(&self) -> Tls {
         self.0.borrow().http.clone()
     }
 
     /// Returns the TLS configuration of the `[[tcp]]` section at `position`.
-    pub fn tcp(&self, position: usize) -> Tls {
+    pub(crate) fn tcp(&self, position: usize) -> Tls {
         self.0.borrow().inputs.tcp.get(position).cloned().flatten()
     }
 
     /// Returns the TLS configuration of the `[[opentsdb]]` section at `position`.
-    pub fn opentsdb(&self, position: usize) -> Tls {
+    pub(crate) fn opentsdb(&self, position: usize) -> Tls {
         self.0.borrow().inputs.opentsdb.get(position).cloned().flatten()
     }
 }

@@ -1,7 +1,7 @@
 //! Builds TLS configurations from PEM files and the versions and ciphers in `[tls]`.
 
-pub mod certificates;
-pub mod pem;
+pub(crate) mod certificates;
+pub(crate) mod pem;
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::cluster::NodeTls;
 
 /// The input listeners' TLS configurations, indexed by configuration section.
 #[derive(Clone, Default)]
-pub struct InputTls {
+pub(crate) struct InputTls {
     pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
     pub opentsdb: Vec<Option<Arc<rustls::ServerConfig>>>,
 }
@@ -32,12 +32,12 @@ struct TlsPolicy {
 }
 
 /// Rejects unsupported TLS versions and ciphers.
-pub fn validate_config(tls: &Tls) -> Result<(), String> {
+pub(crate) fn validate_config(tls: &Tls) -> Result<(), String> {
     TlsPolicy::new(tls).map(drop)
 }
 
 /// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
-pub fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
+pub(crate) fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
     let rules = TlsPolicy::new(&config.tls)?;
     let http = &config.http;
     let server = || rules.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
@@ -45,7 +45,7 @@ pub fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, St
 }
 
 /// Returns the TLS configurations of the TCP and OpenTSDB listeners.
-pub fn for_inputs(config: &Config) -> Result<InputTls, String> {
+pub(crate) fn for_inputs(config: &Config) -> Result<InputTls, String> {
     let rules = TlsPolicy::new(&config.tls)?;
     let tcp = config.tcp.iter().map(|section| {
         let is_on = section.enabled && section.tls_enabled;
@@ -64,7 +64,7 @@ pub fn for_inputs(config: &Config) -> Result<InputTls, String> {
 }
 
 /// Returns the client TLS configuration for subscriptions, if they are enabled.
-pub fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
     let section = &config.subscriber;
     section
         .enabled
@@ -73,7 +73,7 @@ pub fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig
 }
 
 /// Returns the TLS configuration for connections between nodes, if a certificate is configured.
-pub fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
+pub(crate) fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
     let is_on = !section.certificate.as_os_str().is_empty();
     is_on

@@ -11,7 +11,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 /// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
-pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result<SingleCertAndKey, String> {
+pub(crate) fn read(
+    provider: &CryptoProvider,
+    certificate: &Path,
+    key: &Path,
+) -> Result<SingleCertAndKey, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     let chain = certificates(certificate)?;
     let private = private_key(key)?;
@@ -28,7 +32,7 @@ pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result
 }
 
 /// Returns the first private key in a PEM file.
-pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let text = bytes(file)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let cause = match error {
@@ -52,7 +56,7 @@ fn describe(error: &pem::Error) -> String {
 }
 
 /// Returns all certificates in a PEM file. Fails if there are none.
-pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let with_path = |message: &str| format!("{}: {message}", file.display());
     let text = bytes(file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();

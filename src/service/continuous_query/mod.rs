@@ -18,7 +18,7 @@
 
 mod history;
 mod other_nodes;
-pub mod schedule;
+pub(crate) mod schedule;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,7 +53,7 @@ const ERROR_BYTES_MAX: usize = 512;
 const NEVER: i64 = i64::MIN;
 
 /// An external request to run continuous queries immediately.
-pub struct RunRequest {
+pub(crate) struct RunRequest {
     /// Empty matches all databases.
     pub database: String,
     /// Empty matches all queries.
@@ -65,7 +65,7 @@ pub struct RunRequest {
 
 /// The `[continuous_queries]` configuration.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub run_interval: Duration,
     pub log_enabled: bool,
     /// The database for `cq_query` statistics, if they are enabled.
@@ -73,7 +73,7 @@ pub struct Settings {
 }
 
 /// Rejects all run requests. Used while this node is not the leader.
-pub async fn reject_requests(requests: flume::Receiver<RunRequest>) {
+pub(crate) async fn reject_requests(requests: flume::Receiver<RunRequest>) {
     while let Ok(request) = requests.recv_async().await {
         let _ = request.done.send(Err("continuous queries run only on the leader".to_owned()));
     }
@@ -103,7 +103,7 @@ struct Job {
     is_due: bool,
 }
 
-pub struct Service {
+pub(crate) struct Service {
     pub cores: Cores,
     pub executor: Executor,
     pub writer: std::rc::Rc<Writer<WriteBackend>>,
@@ -119,7 +119,7 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn new(
+    pub(crate) fn new(
         cores: Cores,
         executor: Executor,
         writer: std::rc::Rc<Writer<WriteBackend>>,
@@ -150,7 +150,7 @@ impl Service {
     }
 
     /// Runs until the core shuts down. Rounds run at query priority, but the wait between them does not.
-    pub async fn run(mut self, requests: flume::Receiver<RunRequest>) {
+    pub(crate) async fn run(mut self, requests: flume::Receiver<RunRequest>) {
         let runtime = self.cores.runtime().clone();
         // Run the first round immediately, so that the cores get their watches.
         let mut run_request = None;

@@ -26,7 +26,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's state for every other node.
 #[derive(Default)]
-pub struct OtherNodes {
+pub(crate) struct OtherNodes {
     by_node: BTreeMap<NodeId, Exchange>,
 }
 
@@ -38,7 +38,7 @@ struct Exchange {
 
 impl OtherNodes {
     /// Sends `watches` to `members`, and returns the time ranges that received late points.
-    pub async fn exchange(
+    pub(crate) async fn exchange(
         &mut self,
         nodes: &dyn Nodes,
         runtime: &Runtime,

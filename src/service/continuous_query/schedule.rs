@@ -26,7 +26,7 @@ const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
 
 /// A parsed continuous query.
 #[derive(Debug, Clone)]
-pub struct Definition {
+pub(crate) struct Definition {
     select: SelectStatement,
     /// The `GROUP BY time` windows.
     windows: Windows,
@@ -42,7 +42,7 @@ pub struct Definition {
 
 /// A source that a continuous query reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReadSource {
+pub(crate) struct ReadSource {
     pub database: String,
     pub retention_policy: String,
     /// `None` if the source is a regular expression.
@@ -51,7 +51,7 @@ pub struct ReadSource {
 
 impl Definition {
     /// Parses a stored query. Offsets that use `now()` are resolved against `now`, in nanoseconds.
-    pub fn parse(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
+    pub(crate) fn parse(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
         let statement = parse_statement(&info.query).map_err(|error| error.to_string())?;
         let Statement::CreateContinuousQuery(create) = statement else {
             return Err("query isn't a valid continuous query".to_owned());
@@ -77,7 +77,7 @@ impl Definition {
 
     /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has
     /// moved back before its last run.
-    pub fn due(&self, last_run: Option<i64>, now: i64) -> Option<i64> {
+    pub(crate) fn due(&self, last_run: Option<i64>, now: i64) -> Option<i64> {
         match last_run {
             Some(last) if last <= now => Some(self.run_after(last)).filter(|next| *next <= now),
             _ => Some(now),
@@ -86,23 +86,23 @@ impl Definition {
 
     /// Returns the first run time of a query created between `created_after` and `now`. The run includes a
     /// window that was open at creation and has ended since.
-    pub fn first_run(&self, created_after: i64, now: i64) -> i64 {
+    pub(crate) fn first_run(&self, created_after: i64, now: i64) -> i64 {
         created_after.clamp(now.saturating_sub(self.interval), now)
     }
 
     /// Returns the time range that a run computes, which may be empty.
-    pub fn range(&self, run: i64, now: i64) -> TimeRange {
+    pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
         let end = now.saturating_add(self.interval - self.every.min(self.interval));
         TimeRange::new(self.range_start(run), self.windows.start_of(end))
     }
 
     /// Returns the `last_run` value to record for a run at `now`.
-    pub fn last_run(&self, now: i64) -> i64 {
+    pub(crate) fn last_run(&self, now: i64) -> i64 {
         self.runs.start_of(now)
     }
 
     /// Returns the time before which no future scheduled run computes any window.
-    pub fn closed_before(&self, last_run: i64) -> i64 {
+    pub(crate) fn closed_before(&self, last_run: i64) -> i64 {
         self.range_start(self.run_after(last_run))
     }
 
@@ -115,12 +115,12 @@ impl Definition {
     }
 
     /// Widens `range` to window boundaries.
-    pub fn widen(&self, range: TimeRange) -> TimeRange {
+    pub(crate) fn widen(&self, range: TimeRange) -> TimeRange {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
     }
 
     /// Returns the windows that a statement must not cover if it is to avoid reading points in `range`.
-    pub fn windows_reading(&self, range: TimeRange) -> TimeRange {
+    pub(crate) fn windows_reading(&self, range: TimeRange) -> TimeRange {
         let windows = self.widen(range);
         TimeRange::new(
             windows.start,
@@ -130,7 +130,7 @@ impl Definition {
 
     /// Returns the range of a statement that updates the results that depend on late points in `late`,
     /// except for those that the schedule will compute anyway. The range may be empty.
-    pub fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
+    pub(crate) fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
         let mut limit = self.closed_before(last_run);
         if self.history.is_some_and(|history| history.warm_up > 0) {
             // A scheduled run produces no results for its first windows, so they cannot be left to it.
@@ -159,7 +159,7 @@ impl Definition {
     }
 
     /// Returns a length in nanoseconds that divides the distance between any two window boundaries.
-    pub fn grain(&self) -> i64 {
+    pub(crate) fn grain(&self) -> i64 {
         // Euclid's algorithm. Daylight saving time changes the length of some windows.
         let (mut grain, mut rest) =
             (self.interval, if self.windows.zone.is_some() { ZONE_STEP_NS } else { 0 });
@@ -170,14 +170,14 @@ impl Definition {
     }
 
     /// Returns the newest windows of `range`, at most `windows_max`.
-    pub fn newest_part(&self, range: TimeRange, windows_max: i64) -> TimeRange {
+    pub(crate) fn newest_part(&self, range: TimeRange, windows_max: i64) -> TimeRange {
         let span = self.interval.saturating_mul(windows_max);
         let start = self.windows.start_of(range.end.saturating_sub(span));
         TimeRange::new(start.max(range.start), range.end)
     }
 
     /// Returns the `SELECT` with its time condition replaced by `range`.
-    pub fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
+    pub(crate) fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
         let mut select = self.select.clone();
         let clock = TimeContext { now, zone: self.windows.zone };
         let (condition, _) =
@@ -198,7 +198,7 @@ impl Definition {
 
     /// Returns the fully qualified sources. Returns none if the query reads its own target, because its
     /// output would trigger recomputation forever.
-    pub fn sources(&self) -> Vec<ReadSource> {
+    pub(crate) fn sources(&self) -> Vec<ReadSource> {
         let mut sources = Vec::new();
         collect_sources(&self.select, &mut sources);
         let Some(target) = self.select.target.as_ref().map(|target| &target.measurement) else {

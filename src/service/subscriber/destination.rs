@@ -30,7 +30,7 @@ enum Scheme {
 
 /// A parsed destination URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Destination {
+pub(crate) struct Destination {
     scheme: Scheme,
     /// Without the brackets of an IPv6 address.
     host: String,
@@ -43,7 +43,7 @@ pub struct Destination {
 
 /// The result of one send.
 #[derive(Debug)]
-pub enum SendOutcome {
+pub(crate) enum SendOutcome {
     Done,
     /// A retry may succeed.
     Failed(String),
@@ -52,13 +52,13 @@ pub enum SendOutcome {
 }
 
 /// An open connection to a destination.
-pub enum Connection {
+pub(crate) enum Connection {
     Http(Client),
     Udp(UdpSocket, SocketAddr),
 }
 
 impl Destination {
-    pub fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let invalid_url = || format!("invalid URL {}", redact_url(url));
         let (scheme, rest) = url.split_once("://").ok_or_else(invalid_url)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
@@ -85,7 +85,7 @@ impl Destination {
     }
 
     /// Connects to the destination. The caller must apply a timeout.
-    pub async fn connect(
+    pub(crate) async fn connect(
         &self,
         runtime: &Runtime,
         connector: &dyn Connector,
@@ -123,7 +123,7 @@ impl Destination {
     }
 
     /// Sends lines with nanosecond timestamps. Unless the result is `Sent`, the connection must be discarded.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         connection: &mut Connection,
         database: &str,

@@ -32,7 +32,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The `[subscriber]` configuration.
 #[derive(Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub timeout: Duration,
     /// Concurrent sends per queue on this core.
     pub concurrency: usize,
@@ -66,7 +66,7 @@ struct Queue {
     counts: Vec<Rc<DestinationStats>>,
 }
 
-pub struct Subscriber {
+pub(crate) struct Subscriber {
     cores: Cores,
     writer: Rc<Writer<WriteBackend>>,
     settings: Settings,
@@ -75,12 +75,12 @@ pub struct Subscriber {
 }
 
 impl Subscriber {
-    pub fn new(cores: Cores, writer: Rc<Writer<WriteBackend>>, settings: Settings) -> Self {
+    pub(crate) fn new(cores: Cores, writer: Rc<Writer<WriteBackend>>, settings: Settings) -> Self {
         Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
     }
 
     /// Starts queues for new subscriptions and stops those of dropped ones.
-    pub fn sync_with_metadata(&self, data: &ClusterMeta) {
+    pub(crate) fn sync_with_metadata(&self, data: &ClusterMeta) {
         let wanted = required_queues(data);
         let mut queues = self.queues.borrow_mut();
         if queues.len() == wanted.len()
@@ -139,7 +139,7 @@ impl Subscriber {
     }
 
     /// Returns statistics per destination, in InfluxDB's format.
-    pub fn statistics(&self) -> Vec<TaggedStats> {
+    pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.queues.borrow();
         let mut all = vec![TaggedStats {
             name: "subscriber",

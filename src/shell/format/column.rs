@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use super::{Formatter, Tabwriter, escape_controls};
 use crate::response::{QueryResponse, Series, StatementResult, value_to_string};
 
-pub struct Column {
+pub(crate) struct Column {
     is_terminal: bool,
     writer: Tabwriter,
     /// The last series header printed. A chunk that continues this series does not repeat it.
@@ -25,7 +25,7 @@ impl Formatter for Column {
 }
 
 impl Column {
-    pub fn new(is_terminal: bool) -> Self {
+    pub(crate) fn new(is_terminal: bool) -> Self {
         Self { is_terminal, writer: Tabwriter::default(), previous: Series::default(), results: 0 }
     }
 

@@ -7,7 +7,7 @@ use super::Formatter;
 use crate::response::{QueryResponse, Series, StatementResult, value_to_string};
 
 #[derive(Default)]
-pub struct Csv {
+pub(crate) struct Csv {
     previous: Series,
 }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 /// Replaces control characters with backslash escapes, for human-readable formats.
-pub fn escape_controls(text: &str) -> Cow<'_, str> {
+pub(crate) fn escape_controls(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
         return Cow::Borrowed(text);
     }

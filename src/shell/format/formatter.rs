@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use crate::response::{QueryResponse, Series, value_to_string};
 
 /// Renders a query response as text.
-pub trait Formatter {
+pub(crate) trait Formatter {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()>;
 
     /// Writes any buffered output. Call it after the last chunk.

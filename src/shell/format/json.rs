@@ -7,13 +7,13 @@ use serde_json::Value;
 use super::Formatter;
 use crate::response::{QueryResponse, Series, StatementResult};
 
-pub struct Json {
+pub(crate) struct Json {
     pretty: bool,
     response: QueryResponse,
 }
 
 impl Json {
-    pub fn new(pretty: bool) -> Self {
+    pub(crate) fn new(pretty: bool) -> Self {
         Self { pretty, response: QueryResponse::default() }
     }
 }
@@ -174,7 +174,7 @@ impl Container {
 }
 
 /// Appends a JSON string with the HTML-safe escapes that Go uses.
-pub fn string(text: &str, out: &mut String) {
+pub(crate) fn string(text: &str, out: &mut String) {
     out.push('"');
     for char in text.chars() {
         match char {

@@ -13,16 +13,16 @@ use crate::response::{QueryResponse, Series};
 
 /// The tag keys and integer fields of a measurement.
 #[derive(Debug, Clone, Default)]
-pub struct Schema {
+pub(crate) struct Schema {
     pub tag_keys: HashSet<String>,
     /// Maps each integer field to its line protocol suffix, `i` or `u`.
     pub integer_suffixes: HashMap<String, char>,
 }
 
 /// Returns the schema of the named measurement.
-pub type SchemaSource = Box<dyn FnMut(&str) -> Schema>;
+pub(crate) type SchemaSource = Box<dyn FnMut(&str) -> Schema>;
 
-pub struct LineProtocol {
+pub(crate) struct LineProtocol {
     source: Option<SchemaSource>,
     schemas: HashMap<String, Schema>,
 }
@@ -31,7 +31,7 @@ pub struct LineProtocol {
 const SCHEMAS_MAX: usize = 1_000;
 
 impl LineProtocol {
-    pub fn new(source: Option<SchemaSource>) -> Self {
+    pub(crate) fn new(source: Option<SchemaSource>) -> Self {
         Self { source, schemas: HashMap::new() }
     }
 

@@ -7,7 +7,7 @@ use super::formatter::{Formatter, columns_with_tags, row_with_tags, write_messag
 use crate::response::QueryResponse;
 
 #[derive(Default)]
-pub struct Markdown {
+pub(crate) struct Markdown {
     /// The name and columns of the table being written.
     current: Option<(String, Vec<String>)>,
 }

@@ -17,14 +17,14 @@ mod table;
 mod tabwriter;
 mod vertical;
 
-pub use escape::escape_controls;
-pub use formatter::Formatter;
-pub use json::string as json_string;
-pub use line_protocol::{Schema, SchemaSource};
-pub use tabwriter::Tabwriter;
+pub(crate) use escape::escape_controls;
+pub(crate) use formatter::Formatter;
+pub(crate) use json::string as json_string;
+pub(crate) use line_protocol::{Schema, SchemaSource};
+pub(crate) use tabwriter::Tabwriter;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     Column,
     Csv,
     Json,
@@ -36,7 +36,7 @@ pub enum Format {
 }
 
 /// All formats and their names, in the order that help lists them.
-pub const FORMATS: [(&str, Format); 8] = [
+pub(crate) const FORMATS: [(&str, Format); 8] = [
     ("column", Format::Column),
     ("csv", Format::Csv),
     ("json", Format::Json),
@@ -48,22 +48,22 @@ pub const FORMATS: [(&str, Format); 8] = [
 ];
 
 impl Format {
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         FORMATS.iter().find(|(known, _)| *known == name).map(|&(_, format)| format)
     }
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         FORMATS.iter().find(|&&(_, format)| format == self).map_or("", |&(name, _)| name)
     }
 
     /// Returns whether the format is meant for reading on screen, and so may use the pager.
-    pub fn is_human_readable(self) -> bool {
+    pub(crate) fn is_human_readable(self) -> bool {
         matches!(self, Self::Column | Self::Table | Self::Vertical | Self::Markdown)
     }
 }
 
 /// Settings and terminal properties that formatters depend on.
-pub struct FormatContext {
+pub(crate) struct FormatContext {
     pub pretty: bool,
     /// The terminal width in columns, or `None` if the output is not a terminal.
     pub width: Option<usize>,
@@ -73,7 +73,7 @@ pub struct FormatContext {
     pub schema: Option<SchemaSource>,
 }
 
-pub fn formatter(format: Format, context: FormatContext) -> Box<dyn Formatter> {
+pub(crate) fn formatter(format: Format, context: FormatContext) -> Box<dyn Formatter> {
     match format {
         Format::Column => Box::new(column::Column::new(context.is_terminal)),
         Format::Csv => Box::new(csv::Csv::default()),
@@ -91,7 +91,7 @@ pub(super) mod tests {
     use super::*;
 
     /// A two-chunk response with grouped series, a null, and strings that need escaping.
-    pub const CHUNKS: [&str; 2] = [
+    pub(crate) const CHUNKS: [&str; 2] = [
         r#"{"results":[{"statement_id":0,"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time",
             "mean","note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},{"name":"cpu",
             "tags":{"host":"b"},"columns":["time","mean","note"],"values":[[1,20,"<\"q\">"]],
@@ -100,7 +100,7 @@ pub(super) mod tests {
             "mean","note"],"values":[[2,3e+21,"|"]]}]}]}"#,
     ];
 
-    pub fn render(format: Format, context: FormatContext, documents: &[&str]) -> String {
+    pub(crate) fn render(format: Format, context: FormatContext, documents: &[&str]) -> String {
         let mut formatter = formatter(format, context);
         let mut out = Vec::new();
         for document in documents {
@@ -110,7 +110,7 @@ pub(super) mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    pub fn default_context() -> FormatContext {
+    pub(crate) fn default_context() -> FormatContext {
         FormatContext { pretty: false, width: None, is_terminal: false, schema: None }
     }
 

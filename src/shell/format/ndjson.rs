@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use super::{Formatter, json_string};
 use crate::response::QueryResponse;
 
-pub struct Ndjson;
+pub(crate) struct Ndjson;
 
 impl Formatter for Ndjson {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {

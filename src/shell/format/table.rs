@@ -19,7 +19,7 @@ const WIDTH_MIN: usize = 20;
 /// Number of rows that are buffered and aligned together.
 const BLOCK_ROWS: usize = 1_000;
 
-pub struct Table {
+pub(crate) struct Table {
     /// The terminal width in columns.
     width: Option<usize>,
     borders: &'static Borders,
@@ -50,7 +50,7 @@ const BOX: Borders = Borders { horizontal: "─", vertical: "│", cross: "┼" 
 const ASCII: Borders = Borders { horizontal: "-", vertical: "|", cross: "+" };
 
 impl Table {
-    pub fn new(width: Option<usize>, is_terminal: bool) -> Self {
+    pub(crate) fn new(width: Option<usize>, is_terminal: bool) -> Self {
         Self {
             width,
             borders: if is_terminal { &BOX } else { &ASCII },

@@ -14,7 +14,7 @@ const COLUMNS_MAX: usize = 1_000;
 /// Buffers lines until they can be aligned. A line with a single cell ends all column blocks and flushes the
 /// buffer.
 #[derive(Default)]
-pub struct Tabwriter {
+pub(crate) struct Tabwriter {
     lines: Vec<Vec<Cell>>,
     cell: String,
 }
@@ -26,7 +26,7 @@ struct Cell {
 
 impl Tabwriter {
     /// Appends text in which tabs terminate cells and line feeds terminate lines.
-    pub fn write(&mut self, text: &str, out: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn write(&mut self, text: &str, out: &mut dyn Write) -> io::Result<()> {
         for char in text.chars() {
             match char {
                 '\t' | '\x0b' => self.end_cell(),
@@ -56,7 +56,7 @@ impl Tabwriter {
     }
 
     /// Aligns and writes all complete lines.
-    pub fn flush(&mut self, out: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn flush(&mut self, out: &mut dyn Write) -> io::Result<()> {
         let mut lines = std::mem::take(&mut self.lines);
         if let Some(last) = lines.pop()
             && !last.is_empty()

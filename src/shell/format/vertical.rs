@@ -9,7 +9,7 @@ use super::formatter::{Formatter, columns_with_tags, row_with_tags, write_messag
 use crate::response::{QueryResponse, Series};
 
 #[derive(Default)]
-pub struct Vertical {
+pub(crate) struct Vertical {
     rows: u64,
 }
 
@@ -37,7 +37,7 @@ impl Vertical {
     }
 
     /// Writes a row under a title that shows its number and measurement.
-    pub fn write_row(
+    pub(crate) fn write_row(
         &mut self,
         name: &str,
         columns: &[String],

@@ -1,7 +1,7 @@
 //! The headings of an import file: special comments that describe the lines after them.
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heading {
+pub(crate) enum Heading {
     /// `# DDL`: statements follow.
     Ddl,
     /// `# DML`: line protocol follows.
@@ -14,7 +14,7 @@ pub enum Heading {
 
 impl Heading {
     /// Parses a heading, ignoring case and surrounding whitespace.
-    pub fn parse(line: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line.trim_ascii().strip_prefix(b"#")?).ok()?.trim();
         let (keyword, name) =
             text.split_once(':').map_or((text, None), |(keyword, name)| (keyword, Some(name.trim())));

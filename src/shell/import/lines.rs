@@ -19,14 +19,14 @@ const STRING_BYTES_MAX: usize = 4 << 20;
 
 /// Whether a line can safely share a batch with the lines after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LineKind {
+pub(crate) enum LineKind {
     /// The line, valid or not, does not affect how the next one is parsed.
     Terminated,
     /// The line has an open quote or a trailing backslash, so no line may follow it in a request.
     Unterminated,
 }
 
-pub struct Lines {
+pub(crate) struct Lines {
     source: Source,
     /// Lines read from the source, with their terminators. Bytes from `start` on are not yet consumed.
     buffer: Vec<u8>,
@@ -35,21 +35,21 @@ pub struct Lines {
 }
 
 impl Lines {
-    pub fn new(source: Source) -> Self {
+    pub(crate) fn new(source: Source) -> Self {
         Self { source, buffer: Vec::new(), start: 0, is_eof: false }
     }
 
     /// Returns the offset in the decoded text of the end of the last line returned.
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.source.offset - self.pending().len() as u64
     }
 
-    pub fn source(&self) -> &Source {
+    pub(crate) fn source(&self) -> &Source {
         &self.source
     }
 
     /// Reads the next line, including its terminator, into `line`. Returns `None` at the end of the file.
-    pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<Option<LineKind>> {
+    pub(crate) fn next(&mut self, line: &mut Vec<u8>) -> io::Result<Option<LineKind>> {
         line.clear();
         if self.pending().is_empty() && !self.read_more()? {
             return Ok(None);
@@ -131,13 +131,13 @@ fn may_close_string(line: &[u8]) -> bool {
 }
 
 /// Returns whether `line` is exactly one valid point.
-pub fn is_point(line: &[u8]) -> bool {
+pub(crate) fn is_point(line: &[u8]) -> bool {
     check_point(line).is_ok()
 }
 
 /// Explains why a line is neither a point nor a statement. The message omits the line, which may contain a
 /// password.
-pub fn explain_unknown_format(line: &[u8]) -> String {
+pub(crate) fn explain_unknown_format(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     let format = match text.trim_start() {
         text if text.starts_with(['{', '[']) => Some("JSON"),

@@ -98,7 +98,7 @@ impl Batch {
 }
 
 /// Imports the file given by `-path`.
-pub fn run(session: &Session, flags: &Flags) -> Result {
+pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     if flags.path.is_empty() {
         return Err("file argument required".to_owned());
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::connection::WriteTarget;
 use crate::output_file::OutputKind;
 
-pub struct Rejects {
+pub(crate) struct Rejects {
     file: BufWriter<File>,
     /// The database and retention policy of the last line written.
     context: Option<(String, String)>,
@@ -16,7 +16,7 @@ pub struct Rejects {
 
 impl Rejects {
     /// Opens the file. Appends if the import is being resumed, and truncates otherwise.
-    pub fn open(path: &Path, is_resumed: bool) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, is_resumed: bool) -> io::Result<Self> {
         let file = match is_resumed {
             true => OutputKind::Rejects.append(path)?,
             false => OutputKind::Rejects.create(path)?,
@@ -24,7 +24,7 @@ impl Rejects {
         Ok(Self { file: BufWriter::new(file), context: None })
     }
 
-    pub fn add(&mut self, target: &WriteTarget, line: &[u8], reason: &str) -> io::Result<()> {
+    pub(crate) fn add(&mut self, target: &WriteTarget, line: &[u8], reason: &str) -> io::Result<()> {
         let context = (target.database.clone(), target.retention_policy.clone());
         if self.context.as_ref() != Some(&context) {
             writeln!(
@@ -45,7 +45,7 @@ impl Rejects {
         self.file.flush()
     }
 
-    pub fn flush(&mut self) -> io::Result<()> {
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
 }

@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 
 /// The size and modification time of the input file. An import resumes only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Identity {
+pub(crate) struct Identity {
     bytes: u64,
     modified_s: i64,
     modified_ns: i64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Position {
+pub(crate) struct Position {
     pub identity: Identity,
     /// Number of acknowledged bytes of decoded text.
     pub offset: u64,
@@ -38,20 +38,20 @@ pub struct Position {
     pub failed: u64,
 }
 
-pub fn identity(path: &Path) -> io::Result<Identity> {
+pub(crate) fn identity(path: &Path) -> io::Result<Identity> {
     let metadata = fs::metadata(path)?;
     Ok(Identity { bytes: metadata.len(), modified_s: metadata.mtime(), modified_ns: metadata.mtime_nsec() })
 }
 
 /// Returns the path of the resume file, `FILE.resume`.
-pub fn path_for(path: &Path) -> PathBuf {
+pub(crate) fn path_for(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".resume");
     PathBuf::from(name)
 }
 
 /// Loads the saved position, or returns the start of the input if none is saved.
-pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
+pub(crate) fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),
@@ -71,7 +71,7 @@ pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
 }
 
 /// Replaces the saved position. Fails if `path` is another kind of file.
-pub fn save(path: &Path, position: &Position) -> io::Result<()> {
+pub(crate) fn save(path: &Path, position: &Position) -> io::Result<()> {
     match File::open(path).map(|file| serde_json::from_reader::<_, Position>(BufReader::new(file))) {
         Ok(Ok(_)) => {}
         Ok(Err(_)) => return Err(io::Error::other("the file exists and is not a resume file")),

@@ -16,7 +16,7 @@ const LINE_BYTES_MAX: u64 = 64 << 20;
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-pub struct Source {
+pub(crate) struct Source {
     reader: Reader,
     /// The end of the last line read, in bytes of decompressed UTF-8 text.
     pub offset: u64,
@@ -47,7 +47,7 @@ impl<R: Read> Read for CountingReader<R> {
 impl Source {
     /// Opens a file, or standard input for `-`. Detects gzip from the magic bytes even if `is_compressed` is
     /// false.
-    pub fn open(path: &Path, is_compressed: bool) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, is_compressed: bool) -> io::Result<Self> {
         let bytes_read = Arc::new(AtomicU64::new(0));
         if path == Path::new("-") {
             let mut stdin =
@@ -83,12 +83,12 @@ impl Source {
     }
 
     /// Returns the number of bytes read from the underlying file.
-    pub fn read_bytes(&self) -> u64 {
+    pub(crate) fn read_bytes(&self) -> u64 {
         self.bytes_read.load(Ordering::Relaxed)
     }
 
     /// Skips to `offset` in the decoded text.
-    pub fn skip_to(&mut self, offset: u64) -> io::Result<()> {
+    pub(crate) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         match &mut self.reader {
             Reader::Plain(file) => {
                 let inner = file.get_mut();
@@ -110,7 +110,7 @@ impl Source {
     }
 
     /// Appends the next line, including its terminator. Returns `false` at the end of the file.
-    pub fn read_line(&mut self, lines: &mut Vec<u8>) -> io::Result<bool> {
+    pub(crate) fn read_line(&mut self, lines: &mut Vec<u8>) -> io::Result<bool> {
         let reader: &mut dyn BufRead = match &mut self.reader {
             Reader::Plain(file) => file,
             Reader::Other(reader) => reader,

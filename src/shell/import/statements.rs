@@ -11,7 +11,7 @@ use crate::connection::{Connection, QueryRequest, RequestError};
 use crate::response::{QueryResponse, value_to_string};
 
 /// The result of a statement that the server has responded to.
-pub enum Outcome {
+pub(crate) enum Outcome {
     Done,
     /// The statement was skipped, fully or partly, to preserve existing state. Holds the explanation.
     Skipped(String),
@@ -20,13 +20,13 @@ pub enum Outcome {
 
 /// Runs statements, and remembers the retention policies that each database had before the import.
 #[derive(Default)]
-pub struct Statements {
+pub(crate) struct Statements {
     existing_policies: HashMap<String, Result<Vec<String>, String>>,
 }
 
 impl Statements {
     /// Runs one statement. Fails if the server is unreachable or the user interrupts.
-    pub fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
+    pub(crate) fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
         let statements = match parse_query(text, &Parameters::new()) {
             Ok(query) => query.statements,
             Err(error) => return Ok(Outcome::Failed(format!("error parsing query: {error}"))),

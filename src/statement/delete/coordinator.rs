@@ -50,7 +50,7 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A core's handle for running cluster-wide deletes. Cheap to clone.
 #[derive(Clone)]
-pub struct Deletes {
+pub(crate) struct Deletes {
     cores: Cores,
     peers: Peers,
     /// Whether a task is applying the deletes that this node missed.
@@ -58,12 +58,12 @@ pub struct Deletes {
 }
 
 impl Deletes {
-    pub fn new(cores: Cores, peers: Peers) -> Self {
+    pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers, is_catching_up: Rc::default() }
     }
 
     /// Runs a delete on all nodes. The delete continues if the future is dropped.
-    pub async fn run(&self, target: DeleteTarget) -> Result<()> {
+    pub(crate) async fn run(&self, target: DeleteTarget) -> Result<()> {
         let deletes = self.clone();
         run_detached(&self.cores, async move { deletes.delete_and_free_types(target).await })
             .await
@@ -182,7 +182,7 @@ impl Deletes {
 
     /// Handles an [`RpcMethod::Delete`] RPC. The body holds the version, the target and the newest epoch of
     /// any shard.
-    pub async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
+    pub(crate) async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
         let Ok((version, target, epoch)) = decode_exact::<(Version, DeleteTarget, u64)>(body) else {
             responder.unsupported();
             return Ok(());
@@ -205,7 +205,7 @@ impl Deletes {
 
     /// Starts a task to resolve interrupted and missed deletes, if there are any. Called on core 0 after
     /// every metadata change.
-    pub fn spawn_catch_up(&self) {
+    pub(crate) fn spawn_catch_up(&self) {
         if is_caught_up(&self.cores) || self.is_catching_up.replace(true) {
             return;
         }
@@ -223,7 +223,7 @@ impl Deletes {
     }
 
     /// Closes deletes that their coordinator has abandoned. Runs on core 0 until shutdown.
-    pub async fn close_abandoned(self) {
+    pub(crate) async fn close_abandoned(self) {
         let runtime = self.cores.runtime();
         loop {
             runtime.housekeeping_tick().await;
@@ -284,7 +284,7 @@ fn is_caught_up(cores: &Cores) -> bool {
 }
 
 /// Closes the deletes that an earlier incarnation left unfinished, and applies those that this node missed.
-pub async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
+pub(crate) async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
     while let Some(command) = interrupted_delete_command(cores) {
         tracing::warn!(
             ?command,

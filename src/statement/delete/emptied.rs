@@ -22,7 +22,7 @@ use tidemark_query::source::PolicyName;
 const NAMES_BYTES_MAX: u64 = 64 << 20;
 
 /// A shard group in which a delete may remove the last series of some measurements.
-pub struct AffectedGroup {
+pub(crate) struct AffectedGroup {
     policy: RetentionPolicyId,
     location: PolicyName,
     time: TimeRange,
@@ -30,7 +30,7 @@ pub struct AffectedGroup {
 }
 
 /// Lists the groups and measurements to check after the delete. Call it before the delete.
-pub async fn affected(
+pub(crate) async fn affected(
     source: &impl DataSource,
     data: &ClusterMeta,
     target: &DeleteTarget,
@@ -55,7 +55,7 @@ pub async fn affected(
 }
 
 /// Returns the deletes that free the types of the affected measurements that have no series left.
-pub async fn types_to_free(
+pub(crate) async fn types_to_free(
     source: &impl DataSource,
     target: &DeleteTarget,
     affected: Vec<AffectedGroup>,

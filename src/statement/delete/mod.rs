@@ -2,8 +2,8 @@
 //!
 //! This module resolves the target of a statement, and [`coordinator`] applies it.
 
-pub mod coordinator;
-pub mod emptied;
+pub(crate) mod coordinator;
+pub(crate) mod emptied;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
@@ -16,7 +16,7 @@ use tidemark_query::tag_filter::{names, tag_filter};
 
 use super::Environment;
 
-pub async fn delete(
+pub(crate) async fn delete(
     statement: &DeleteStatement,
     request: &ShowContext<'_>,
     source: &impl DataSource,
@@ -25,7 +25,7 @@ pub async fn delete(
     remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
-pub async fn drop_series(
+pub(crate) async fn drop_series(
     statement: &DropSeriesStatement,
     request: &ShowContext<'_>,
     source: &impl DataSource,
@@ -37,7 +37,7 @@ pub async fn drop_series(
     remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
-pub async fn drop_measurement(
+pub(crate) async fn drop_measurement(
     name: &str,
     request: &ShowContext<'_>,
     environment: &impl Environment,

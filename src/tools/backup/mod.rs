@@ -1,5 +1,5 @@
 //! The `backup` and `restore` commands.
 
-pub mod create;
-pub mod portable;
-pub mod restore;
+pub(crate) mod create;
+pub(crate) mod portable;
+pub(crate) mod restore;

@@ -18,7 +18,7 @@ use crate::{Result, with_path};
 
 /// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
 /// verify.
-pub fn write(data: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
+pub(crate) fn write(data: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
     let unpacked = native_dir.join("influxdb");
     write_values(data, native_dir, ".", &unpacked)?;
     let time = unused_time(dir)?;

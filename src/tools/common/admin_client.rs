@@ -27,41 +27,41 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_FIELDS_PER_REQUEST: usize = 1024;
 
 #[derive(Clone)]
-pub struct Target {
+pub(crate) struct Target {
     pub connection: Connection,
 }
 
 impl Target {
-    pub fn metadata(&self) -> Result<ClusterMeta> {
+    pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[], None)?;
         decode_data(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
-    pub fn propose(&self, command: &Command) -> Result<u64> {
+    pub(crate) fn propose(&self, command: &Command) -> Result<u64> {
         let response = request(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
         decode_response(&response)
     }
 
     /// Returns the server's free disk space in bytes.
-    pub fn free_space(&self) -> Result<u64> {
+    pub(crate) fn free_space(&self) -> Result<u64> {
         decode_response(&request(&self.connection, "GET", "room", &[], None)?)
     }
 
     /// Executes an InfluxQL statement.
-    pub fn execute(&self, statement: &str) -> Result<()> {
+    pub(crate) fn execute(&self, statement: &str) -> Result<()> {
         let query = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
         let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
         response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
     /// Returns the backup point for a backup that starts now.
-    pub fn backup_point(&self) -> Result<BackupPoint> {
+    pub(crate) fn backup_point(&self) -> Result<BackupPoint> {
         decode_response(&request(&self.connection, "GET", "moment", &[], None)?)
     }
 
     /// Registers field types with every owner in a shard group, and returns the types that are in effect.
-    pub fn register_fields(
+    pub(crate) fn register_fields(
         &self,
         group: &ShardGroupInfo,
         proposed: &[FieldDefinition],
@@ -89,7 +89,13 @@ impl Target {
     }
 
     /// Uploads a file to every owner of the shard.
-    pub fn send(&self, group: &ShardGroupInfo, shard: &ShardInfo, name: u64, path: &Path) -> Result<()> {
+    pub(crate) fn send(
+        &self,
+        group: &ShardGroupInfo,
+        shard: &ShardInfo,
+        name: u64,
+        path: &Path,
+    ) -> Result<()> {
         let file = File::open(path).map_err(with_path(path))?;
         let length = file.metadata().map_err(with_path(path))?.len();
         let mut part = Vec::new();
@@ -108,7 +114,7 @@ impl Target {
 
     /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`. Returns that replica and
     /// its manifest.
-    pub fn snapshot_shard(
+    pub(crate) fn snapshot_shard(
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
@@ -120,7 +126,13 @@ impl Target {
     }
 
     /// Downloads a byte range of a file in a replica's manifest.
-    pub fn read_range(&self, replica: ShardReplica, file: u64, offset: u64, length: u64) -> Result<Vec<u8>> {
+    pub(crate) fn read_range(
+        &self,
+        replica: ShardReplica,
+        file: u64,
+        offset: u64,
+        length: u64,
+    ) -> Result<Vec<u8>> {
         let range = [("name", file), ("offset", offset), ("length", length)];
         replica.request(&self.connection, "GET", "file", &range, None)
     }
@@ -128,7 +140,7 @@ impl Target {
 
 /// Whether to retry a request after a temporary failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RetryPolicy {
+pub(crate) enum RetryPolicy {
     /// Make up to `MAX_ATTEMPTS` attempts.
     Backoff,
     /// Make one attempt, because the replicas are already known to be unreachable.
@@ -137,10 +149,10 @@ pub enum RetryPolicy {
 
 /// The query parameters that identify one replica of a shard.
 #[derive(Debug, Clone, Copy)]
-pub struct ShardReplica([(&'static str, u64); 3]);
+pub(crate) struct ShardReplica([(&'static str, u64); 3]);
 
 impl ShardReplica {
-    pub fn new(group: &ShardGroupInfo, shard: &ShardInfo, owner: NodeId) -> Self {
+    pub(crate) fn new(group: &ShardGroupInfo, shard: &ShardInfo, owner: NodeId) -> Self {
         Self([("group", group.id.0), ("shard", shard.id.0), ("node", owner.0)])
     }
 

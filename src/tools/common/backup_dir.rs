@@ -15,9 +15,9 @@ use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupIn
 
 use crate::{Result, with_path};
 
-pub const MARKER: &str = ".tidemark-backup";
-pub const METADATA_FILE: &str = "catalogue";
-pub const MANIFEST: &str = "manifest";
+pub(crate) const MARKER: &str = ".tidemark-backup";
+pub(crate) const METADATA_FILE: &str = "catalogue";
+pub(crate) const MANIFEST: &str = "manifest";
 
 /// Returns whether the directory holds a backup of this or an earlier release.
 pub fn is_backup(path: &Path) -> bool {
@@ -30,15 +30,15 @@ pub fn is_data_directory(path: &Path) -> bool {
 }
 
 /// Reads the metadata of a backup.
-pub fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
+pub(crate) fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
     let path = dir.join(METADATA_FILE);
     let bytes = fs::read(&path).map_err(with_path(&path))?;
     decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
 }
 
-pub type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
+pub(crate) type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
 
-pub fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
+pub(crate) fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
     let policies = data
         .databases
         .iter()
@@ -47,18 +47,18 @@ pub fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
         .flat_map(|(database, policy)| policy.live_groups().map(move |group| (database, policy, &**group)))
 }
 
-pub fn describe_group((database, policy, group): Group<'_>) -> String {
+pub(crate) fn describe_group((database, policy, group): Group<'_>) -> String {
     let start = chrono::DateTime::from_timestamp_nanos(group.start).format("%Y-%m-%dT%H:%M:%SZ");
     format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
 }
 
 /// Returns a shard's directory, relative to the backup root.
-pub fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
+pub(crate) fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
     format!("data/{}/{}", group.id, shard.id)
 }
 
 /// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
-pub fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
+pub(crate) fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
     let mut has_all = true;
     for group in live_groups(data) {
         let shards = &group.2.shards;

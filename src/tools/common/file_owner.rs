@@ -6,7 +6,7 @@ use std::{fs, io};
 
 /// A non-root user and group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner {
+pub(crate) struct Owner {
     pub user: u32,
     pub group: u32,
 }
@@ -14,19 +14,19 @@ pub struct Owner {
 impl Owner {
     /// Returns the owner for new files in a directory, which need not exist yet. Returns `None` if they
     /// should belong to the current user.
-    pub fn for_dir(dir: &Path) -> Option<Self> {
+    pub(crate) fn for_dir(dir: &Path) -> Option<Self> {
         let is_root = fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);
         let dir = std::path::absolute(dir).ok()?;
         let metadata = dir.ancestors().find_map(|path| fs::metadata(path).ok())?;
         (is_root && metadata.uid() != 0).then(|| Self { user: metadata.uid(), group: metadata.gid() })
     }
 
-    pub fn chown(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn chown(self, path: &Path) -> io::Result<()> {
         lchown(path, Some(self.user), Some(self.group))
     }
 
     /// Changes the owner of a directory and everything in it.
-    pub fn chown_recursive(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn chown_recursive(self, path: &Path) -> io::Result<()> {
         if fs::symlink_metadata(path)?.is_dir() {
             for entry in fs::read_dir(path)? {
                 self.chown_recursive(&entry?.path())?;
@@ -37,7 +37,7 @@ impl Owner {
 }
 
 /// Works like [`fs::create_dir_all`], but gives new directories the owner of their nearest existing ancestor.
-pub fn create_owned_dir(dir: &Path) -> io::Result<Option<Owner>> {
+pub(crate) fn create_owned_dir(dir: &Path) -> io::Result<Option<Owner>> {
     let owner = Owner::for_dir(dir);
     let new: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
     fs::create_dir_all(dir)?;

@@ -27,7 +27,7 @@ fn directory_name(name: &str) -> Result<&str> {
 /// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
 /// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
 /// to `root`.
-pub fn write_values(
+pub(crate) fn write_values(
     data: &ClusterMeta,
     root: &Path,
     scratch: &str,
@@ -65,7 +65,7 @@ pub fn write_values(
 }
 
 /// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub fn to_influxdb_meta(data: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
+pub(crate) fn to_influxdb_meta(data: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
     let mut locked_out = Vec::new();
     let mut users = Vec::new();
     for user in &data.users {

@@ -7,7 +7,7 @@ use tidemark_shell::socket::WaitHooks;
 use crate::Result;
 
 /// Returns a connection to the server whose HTTP address is `host`. Fails if the address is invalid.
-pub fn connect(host: &str, login: &Login) -> Result<Connection> {
+pub(crate) fn connect(host: &str, login: &Login) -> Result<Connection> {
     let flag_or_variable = |flag: &str, variable: &str| match flag {
         "" => std::env::var(variable).unwrap_or_default(),
         _ => flag.to_owned(),

@@ -1,14 +1,14 @@
 //! Code that several commands share.
 
-pub mod admin_client;
-pub mod backup_dir;
-pub mod file_owner;
-pub mod influxdb_dir;
-pub mod login;
-pub mod offline_server;
-pub mod owned_dir;
-pub mod shard_groups;
-pub mod shard_writer;
+pub(crate) mod admin_client;
+pub(crate) mod backup_dir;
+pub(crate) mod file_owner;
+pub(crate) mod influxdb_dir;
+pub(crate) mod login;
+pub(crate) mod offline_server;
+pub(crate) mod owned_dir;
+pub(crate) mod shard_groups;
+pub(crate) mod shard_writer;
 mod tsm1_files;
-pub mod units;
-pub mod work_dir;
+pub(crate) mod units;
+pub(crate) mod work_dir;

@@ -31,7 +31,7 @@ const LOCKED_MESSAGE: &str = "in use by another process";
 /// Number of log lines shown if the server fails to start.
 const LINES_SHOWN: usize = 5;
 
-pub struct OfflineServer {
+pub(crate) struct OfflineServer {
     child: Child,
     /// The directory that contains the socket.
     dir: PathBuf,
@@ -43,7 +43,7 @@ pub struct OfflineServer {
 impl OfflineServer {
     /// Starts the server and waits until it responds. `config` must have been loaded from `path`. The server
     /// logs to a file in `work`.
-    pub fn start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
+    pub(crate) fn start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let begun = Instant::now();
         loop {
             match Self::try_to_start(path, config, work) {
@@ -111,7 +111,7 @@ impl OfflineServer {
     }
 
     /// Shuts the server down gracefully.
-    pub fn stop(mut self) -> Result<()> {
+    pub(crate) fn stop(mut self) -> Result<()> {
         // SAFETY: the child has not been reaped, so its pid is still valid.
         unsafe { libc::kill(self.child.id() as i32, libc::SIGTERM) };
         let signaled_at = Instant::now();

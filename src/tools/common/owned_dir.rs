@@ -25,7 +25,7 @@ const ADOPTED: &str = "tidemarkd uses this directory.\n";
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The entries that a tool creates in one kind of directory.
-pub struct Layout {
+pub(crate) struct Layout {
     /// The kind of directory, for error messages.
     pub description: &'static str,
     /// The name of the marker file.
@@ -42,7 +42,7 @@ pub struct Layout {
 
 /// The contents of a directory, as paths relative to it.
 #[derive(Default)]
-pub struct Listing {
+pub(crate) struct Listing {
     pub files: Vec<String>,
     /// A directory comes after its subdirectories.
     pub directories: Vec<String>,
@@ -51,7 +51,7 @@ pub struct Listing {
 }
 
 /// A directory that has the marker of its layout.
-pub struct OwnedDirectory {
+pub(crate) struct OwnedDirectory {
     path: PathBuf,
     marker: &'static str,
     link: Option<&'static str>,
@@ -62,7 +62,7 @@ pub struct OwnedDirectory {
 impl OwnedDirectory {
     /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
     /// belongs to something else.
-    pub fn claim(path: &Path, layout: &Layout) -> Result<Self> {
+    pub(crate) fn claim(path: &Path, layout: &Layout) -> Result<Self> {
         let anchored =
             |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern");
         let directory = Self {
@@ -92,13 +92,13 @@ impl OwnedDirectory {
         Ok(directory)
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Lists the subdirectory `subdir` recursively, or everything if `subdir` is empty. The marker is
     /// omitted. Fails if a symbolic link has the name of one of the tool's entries.
-    pub fn list(&self, below: &str) -> Result<Listing> {
+    pub(crate) fn list(&self, below: &str) -> Result<Listing> {
         let mut listing = Listing::default();
         self.walk(below, &mut listing)?;
         Ok(listing)
@@ -132,7 +132,7 @@ impl OwnedDirectory {
     }
 
     /// Deletes the tool's entries under `subdir` whose relative paths `is_obsolete` selects.
-    pub fn delete(&self, below: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+    pub(crate) fn delete(&self, below: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
         let listing = self.list(below)?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {
             let path = self.path.join(name);
@@ -143,7 +143,7 @@ impl OwnedDirectory {
     }
 
     /// Deletes the tool's entries in the subdirectory `name`, and then the subdirectory if it is empty.
-    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+    pub(crate) fn remove_subdirectory(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
         if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
             return Ok(());
@@ -154,7 +154,7 @@ impl OwnedDirectory {
 
     /// Deletes all of the tool's entries, and the directory itself if the tool created it. A directory that
     /// still has other entries keeps its marker, so that it can be used again.
-    pub fn remove(&self) -> Result<()> {
+    pub(crate) fn remove(&self) -> Result<()> {
         self.delete("", |_| true)?;
         if !self.list("")?.foreign.is_empty() {
             return Ok(());
@@ -174,7 +174,7 @@ fn remove_if_empty(path: &Path) -> Result<()> {
 }
 
 /// Creates a directory with mode 0700, and its parents with the default mode. Returns whether it is new.
-pub fn create_private_directory(path: &Path) -> io::Result<bool> {
+pub(crate) fn create_private_directory(path: &Path) -> io::Result<bool> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => Ok(true),
@@ -184,14 +184,14 @@ pub fn create_private_directory(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns options for writing a file that, if it is new, only its owner can read.
-pub fn private_file() -> OpenOptions {
+pub(crate) fn private_file() -> OpenOptions {
     let mut options = File::options();
     options.write(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
     options
 }
 
 /// Writes a new file durably with mode 0600. Fails if it exists.
-pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut file = private_file().create_new(true).open(path).map_err(with_path(path))?;
     file.write_all(bytes).and_then(|()| file.sync_all()).map_err(with_path(path))
 }

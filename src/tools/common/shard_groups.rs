@@ -7,7 +7,7 @@ use super::admin_client::Target;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
-pub struct RequiredRange {
+pub(crate) struct RequiredRange {
     pub database: String,
     pub policy: String,
     pub time: TimeRange,
@@ -15,7 +15,7 @@ pub struct RequiredRange {
 
 /// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are
 /// covered.
-pub fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> Result<ClusterMeta> {
+pub(crate) fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> Result<ClusterMeta> {
     loop {
         let data = target.metadata()?;
         let mut is_covered = true;

@@ -13,7 +13,7 @@ use tidemark_meta::data::shard_position;
 use crate::Result;
 
 /// Rows with up to this many fields need no heap allocation.
-pub const INLINE_FIELDS: usize = 8;
+pub(crate) const INLINE_FIELDS: usize = 8;
 
 /// Maximum open files per shard. If a series fits none of them, the first is finished and replaced.
 const MAX_OPEN_FILES: usize = 4;
@@ -21,7 +21,7 @@ const MAX_OPEN_FILES: usize = 4;
 /// A file is finished once its writer uses more memory than this, mostly for series tags.
 const WRITER_BYTES_MAX: usize = 24 << 20;
 
-pub struct ShardWriters {
+pub(crate) struct ShardWriters {
     disk: BlockingDisk,
     /// Prefix of the file names.
     name: String,
@@ -40,7 +40,7 @@ struct OpenFile {
 
 /// A finished file for a shard, given by its position in the group.
 #[derive(Debug, Clone)]
-pub struct ShardFile {
+pub(crate) struct ShardFile {
     pub shard: usize,
     pub name: String,
     /// Creation order. If two files contain the same point, the later file wins.
@@ -52,13 +52,13 @@ fn to_message(error: tidemark_engine::Error) -> String {
 }
 
 impl ShardWriters {
-    pub fn new(disk: BlockingDisk, name: &str, shards: usize) -> Self {
+    pub(crate) fn new(disk: BlockingDisk, name: &str, shards: usize) -> Self {
         let shards = (0..shards).map(|_| Vec::new()).collect();
         Self { disk, name: name.to_owned(), shards, current: (0, 0), files: Vec::new(), files_created: 0 }
     }
 
     /// Starts a new series.
-    pub async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
+    pub(crate) async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
         let shard = shard_position(hash, self.shards.len());
         let fitting = self.shards[shard].iter().position(|open_file| open_file.last_key.as_slice() < key);
         let at = match fitting {
@@ -84,7 +84,11 @@ impl ShardWriters {
     }
 
     /// Appends rows to the current series.
-    pub async fn write(&mut self, times: &[i64], columns: &[(&[u8], FieldType, &Column)]) -> Result<()> {
+    pub(crate) async fn write(
+        &mut self,
+        times: &[i64],
+        columns: &[(&[u8], FieldType, &Column)],
+    ) -> Result<()> {
         let writer = &mut self.shards[self.current.0][self.current.1].writer;
         let columns: SmallVec<[(FieldId, &Column); INLINE_FIELDS]> = columns
             .iter()
@@ -110,7 +114,7 @@ impl ShardWriters {
     }
 
     /// Finishes all files and returns them newest first, because an upload never overwrites earlier uploads.
-    pub async fn finish(mut self) -> Result<Vec<ShardFile>> {
+    pub(crate) async fn finish(mut self) -> Result<Vec<ShardFile>> {
         for open_file in std::mem::take(&mut self.shards).into_iter().flatten() {
             self.finish_file(open_file).await?;
         }

@@ -159,7 +159,7 @@ impl Tsm1Writers {
 }
 
 /// Converts `files`, one per shard, to InfluxDB TSM files in `dir`. Returns the number of values written.
-pub async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> Result<u64> {
+pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> Result<u64> {
     let mut inputs = Vec::new();
     for file in files {
         inputs.push(InputFile::open(disk, file).await?);

@@ -15,7 +15,7 @@ use crate::{Result, with_path};
 
 /// The number and checksum of a measurement's imported values, and the number skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MeasurementTotals {
+pub(crate) struct MeasurementTotals {
     pub measurement: Vec<u8>,
     pub values: u64,
     pub sum: u64,
@@ -24,7 +24,7 @@ pub struct MeasurementTotals {
 
 /// The result of a completed import task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TaskRecord {
+pub(crate) struct TaskRecord {
     /// Fingerprint of the source files. The task runs again if it changes.
     pub fingerprint: u64,
     pub measurements: Vec<MeasurementTotals>,
@@ -43,14 +43,14 @@ binary_struct!(TaskRecord { fingerprint, measurements, lost, notes, bytes, has_o
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PausedPolicy {
+pub(crate) struct PausedPolicy {
     pub cluster: u64,
     pub policy: u64,
 }
 
 binary_struct!(PausedPolicy { cluster, policy });
 
-pub struct WorkDir {
+pub(crate) struct WorkDir {
     directory: OwnedDirectory,
     /// The intended owner of any files left behind.
     owner: Option<Owner>,
@@ -108,7 +108,7 @@ fn target_cluster(path: &Path) -> Option<u64> {
 
 impl WorkDir {
     /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
-    pub fn open(dir: &Path) -> Result<Self> {
+    pub(crate) fn open(dir: &Path) -> Result<Self> {
         dir.parent().map_or(Ok(None), create_owned_dir).map_err(with_path(dir))?;
         let owner = Owner::for_dir(dir);
         let directory = OwnedDirectory::claim(dir, &layout())?;
@@ -127,12 +127,12 @@ impl WorkDir {
         }
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
 
     /// Deletes leftover temporary files, and any progress that was recorded for a different cluster.
-    pub fn begin(&self, cluster: u64) -> Result<()> {
+    pub(crate) fn begin(&self, cluster: u64) -> Result<()> {
         let is_same = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
             let is_task_file = name.starts_with(|first: char| first.is_ascii_digit());
@@ -147,26 +147,26 @@ impl WorkDir {
     /// Returns whether release 7031218 began a migration into the running cluster here. That release recorded
     /// its target but no paused policies, while later ones write that list first. Only a migration into a
     /// stopped server has a server log.
-    pub fn has_legacy_migration(&self, cluster: u64) -> bool {
+    pub(crate) fn has_legacy_migration(&self, cluster: u64) -> bool {
         let is_absent = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
         target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")
     }
 
     /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
-    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+    pub(crate) fn remove_subdirectory(&self, name: &str) -> Result<()> {
         self.directory.remove_subdirectory(name)
     }
 
-    pub fn record(&self, name: &str) -> Option<TaskRecord> {
+    pub(crate) fn record(&self, name: &str) -> Option<TaskRecord> {
         binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
 
     /// Saves a task's record durably.
-    pub fn save_record(&self, name: &str, record: &TaskRecord) -> Result<()> {
+    pub(crate) fn save_record(&self, name: &str, record: &TaskRecord) -> Result<()> {
         self.save(&format!("{name}.record"), record)
     }
 
-    pub fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
+    pub(crate) fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
         let path = self.path().join(PAUSED);
         match fs::read(&path) {
             Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| with_path(&path)(error.0)),
@@ -176,7 +176,7 @@ impl WorkDir {
     }
 
     /// Changes the list of paused policies durably.
-    pub fn update_paused_policies(&self, update: impl FnOnce(&mut Vec<PausedPolicy>)) -> Result<()> {
+    pub(crate) fn update_paused_policies(&self, update: impl FnOnce(&mut Vec<PausedPolicy>)) -> Result<()> {
         let mut paused = self.paused_policies()?;
         update(&mut paused);
         self.save(PAUSED, &paused)
@@ -193,7 +193,7 @@ impl WorkDir {
 
     /// Concatenates the tasks' skipped values into a new file at or next to `path`, and returns its path.
     /// Returns `None` if nothing was skipped.
-    pub fn collect_skipped(&self, tasks: &[String], path: &Path) -> Result<Option<PathBuf>> {
+    pub(crate) fn collect_skipped(&self, tasks: &[String], path: &Path) -> Result<Option<PathBuf>> {
         let parts = tasks.iter().map(|task| self.path().join(format!("{task}.txt")));
         let parts: Vec<PathBuf> = parts.filter(|part| part.exists()).collect();
         if parts.is_empty() {
@@ -210,7 +210,7 @@ impl WorkDir {
     }
 
     /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
-    pub fn remove(self) -> Result<()> {
+    pub(crate) fn remove(self) -> Result<()> {
         // Delete the target file first, so that an interrupted removal does not look like a legacy migration.
         self.directory.delete("", |name| name == TARGET)?;
         match self.paused_policies()?.is_empty() {

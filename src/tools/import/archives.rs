@@ -21,7 +21,7 @@ use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
 use crate::{Result, with_path};
 
 /// The combined contents of the backups in a directory.
-pub struct Backups {
+pub(crate) struct Backups {
     pub metadata: InfluxMeta,
     /// The archives of each shard, oldest first.
     pub shards: BTreeMap<u64, Vec<PathBuf>>,
@@ -54,7 +54,7 @@ struct ShardFile {
 }
 
 /// Reads the backups in a directory. Returns `None` if there are none.
-pub fn find(dir: &Path) -> Result<Option<Backups>> {
+pub(crate) fn find(dir: &Path) -> Result<Option<Backups>> {
     let mut names: Vec<String> = fs::read_dir(dir)
         .map_err(with_path(dir))?
         .flatten()
@@ -138,7 +138,7 @@ impl Backups {
 }
 
 /// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
-pub struct Unpacked<'a> {
+pub(crate) struct Unpacked<'a> {
     pub shards: Vec<ShardFiles>,
     work: &'a WorkDir,
     /// The subdirectory of the work directory that holds the files.
@@ -153,7 +153,7 @@ impl Drop for Unpacked<'_> {
 
 /// Unpacks the shards that are stored in archives and passes the others through. Truncated or corrupt
 /// archives are recorded in `diagnostics`.
-pub fn unpack<'a>(
+pub(crate) fn unpack<'a>(
     shards: &[ShardFiles],
     work: &'a WorkDir,
     task_name: &str,

@@ -31,7 +31,7 @@ use crate::{Result, with_path};
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
 
-pub struct ImportTask {
+pub(crate) struct ImportTask {
     pub group: SourceGroup,
     pub target: Arc<ShardGroupInfo>,
     pub time: TimeRange,
@@ -39,13 +39,18 @@ pub struct ImportTask {
 
 impl ImportTask {
     /// Returns the prefix for this task's work files.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
     }
 }
 
 /// Runs a task and records its result in the work directory.
-pub fn convert(task: &ImportTask, target: &Target, data: &ClusterMeta, work: &WorkDir) -> Result<TaskRecord> {
+pub(crate) fn convert(
+    task: &ImportTask,
+    target: &Target,
+    data: &ClusterMeta,
+    work: &WorkDir,
+) -> Result<TaskRecord> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
     let mut findings = Findings::default();
     let scratch = work.path().join(&name);
@@ -268,7 +273,7 @@ async fn read_back(
 }
 
 /// Returns the timestamp of a value that is outside both its source group and all `covered` ranges.
-pub fn uncovered_time(
+pub(crate) fn uncovered_time(
     group: &SourceGroup,
     work: &WorkDir,
     task: &str,

@@ -15,12 +15,12 @@ const BLOCK_VALUES: u64 = 1000;
 const SAMPLES: u64 = 64;
 
 #[derive(Debug, Default)]
-pub struct Estimate {
+pub(crate) struct Estimate {
     pub values: u64,
     pub corruptions: Vec<Corruption>,
 }
 
-pub fn estimate_size(groups: &[SourceGroup]) -> Estimate {
+pub(crate) fn estimate_size(groups: &[SourceGroup]) -> Estimate {
     let mut estimate = Estimate::default();
     for path in groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm) {
         match estimate_values(path) {

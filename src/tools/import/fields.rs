@@ -7,7 +7,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
 
 /// A value count and an order-independent checksum over series, timestamps and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Checksum {
+pub(crate) struct Checksum {
     pub values: u64,
     pub sum: u64,
 }
@@ -18,7 +18,7 @@ const MIX_VALUE: u64 = 0xd6e8_feb8_6659_fd93;
 
 impl Checksum {
     /// Adds a column of values from one series.
-    pub fn add(&mut self, series: u64, times: &[i64], column: &Column) {
+    pub(crate) fn add(&mut self, series: u64, times: &[i64], column: &Column) {
         if let Some(present) = &column.present {
             self.values += present.count() as u64;
             for at in present.ones() {
@@ -41,7 +41,7 @@ impl Checksum {
         self.sum = sum;
     }
 
-    pub fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.values += other.values;
         self.sum = self.sum.wrapping_add(other.sum);
     }
@@ -66,7 +66,7 @@ fn bits_at(data: &ColumnData, at: usize) -> u64 {
 
 /// One field of a measurement.
 #[derive(Debug, Clone, Copy)]
-pub struct FieldState {
+pub(crate) struct FieldState {
     pub field_type: FieldType,
     /// Index of the input that determined the type. Later inputs take precedence.
     input: usize,
@@ -76,13 +76,13 @@ pub struct FieldState {
 }
 
 #[derive(Debug, Default)]
-pub struct Measurement {
+pub(crate) struct Measurement {
     pub name: Vec<u8>,
     pub fields: HashMap<Vec<u8>, FieldState>,
 }
 
 #[derive(Debug, Default)]
-pub struct Fields {
+pub(crate) struct Fields {
     pub measurements: Vec<Measurement>,
     by_name: HashMap<Vec<u8>, usize>,
 }
@@ -90,7 +90,7 @@ pub struct Fields {
 impl Fields {
     /// Returns the named measurement, adding it if necessary. `last_index` caches the previous result's
     /// index, because adjacent series usually share a measurement.
-    pub fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
+    pub(crate) fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
         if self.measurements.get(*last).is_none_or(|known| known.name != name) {
             *last = match self.by_name.get(name) {
                 Some(at) => *at,
@@ -104,7 +104,7 @@ impl Fields {
         &mut self.measurements[*last]
     }
 
-    pub fn definitions(&self) -> Vec<FieldDefinition> {
+    pub(crate) fn definitions(&self) -> Vec<FieldDefinition> {
         let definitions = |measurement: &Measurement| {
             let define = |(name, state): (&Vec<u8>, &FieldState)| FieldDefinition {
                 measurement: measurement.name.clone(),
@@ -119,7 +119,7 @@ impl Fields {
     }
 
     /// Applies the field types that the server decided.
-    pub fn apply_types(&mut self, accepted: &[FieldDefinition]) {
+    pub(crate) fn apply_types(&mut self, accepted: &[FieldDefinition]) {
         let mut last = 0;
         for definition in accepted {
             let measurement = self.measurement(&definition.measurement, &mut last);
@@ -132,7 +132,7 @@ impl Fields {
 
 impl Measurement {
     /// Records that an input contains a field of this type.
-    pub fn record_field(&mut self, field: &[u8], field_type: FieldType, input: usize) {
+    pub(crate) fn record_field(&mut self, field: &[u8], field_type: FieldType, input: usize) {
         match self.fields.get_mut(field) {
             Some(known) if known.input <= input => (known.field_type, known.input) = (field_type, input),
             Some(_) => {}

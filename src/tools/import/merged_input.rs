@@ -24,20 +24,20 @@ type Deleted = HashMap<Vec<u8>, Vec<(i64, i64)>>;
 
 /// Problems found while reading a source.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub(crate) struct Findings {
     pub corruptions: Vec<Corruption>,
     /// Data loss other than corruption at a known offset.
     pub lost: Vec<String>,
     pub notes: Vec<String>,
 }
 
-pub enum Input {
+pub(crate) enum Input {
     File { file: TsmFile, deleted: Deleted },
     Wal(Cache),
 }
 
 /// The TSM files and WAL contents of a shard group, oldest first.
-pub struct Inputs {
+pub(crate) struct Inputs {
     all: Vec<Input>,
     /// Temporary files spilled from the WAL, deleted on drop.
     spill_files: Vec<PathBuf>,
@@ -53,7 +53,7 @@ impl Drop for Inputs {
 
 impl Inputs {
     /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
-    pub fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
+    pub(crate) fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
         let mut inputs = Self { all: Vec::new(), spill_files: Vec::new() };
         for shard in shards {
             for (path, tombstones) in shard.tsm.iter().zip(shard.tombstones()) {
@@ -127,16 +127,16 @@ impl Inputs {
         Ok(())
     }
 
-    pub fn get(&self, at: usize) -> &Input {
+    pub(crate) fn get(&self, at: usize) -> &Input {
         &self.all[at]
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.all.len()
     }
 
     /// Appends the timestamps of a block to `out`.
-    pub fn times(
+    pub(crate) fn times(
         &self,
         input: usize,
         entry: &BlockEntry,
@@ -153,7 +153,7 @@ impl Inputs {
         })
     }
 
-    pub fn walk(&self, findings: &mut Findings) -> Walk<'_> {
+    pub(crate) fn walk(&self, findings: &mut Findings) -> Walk<'_> {
         let cursors = self.all.iter().map(|input| match input {
             Input::File { file, .. } => Cursor::File { keys: file.keys(), is_exhausted: false },
             Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
@@ -236,7 +236,7 @@ impl<'a> Cursor<'a> {
 }
 
 /// The location of a field's values in one input.
-pub enum Values<'a> {
+pub(crate) enum Values<'a> {
     /// Blocks in a TSM file. At high cardinality, most series have only one.
     Blocks {
         field_type: FieldType,
@@ -245,21 +245,21 @@ pub enum Values<'a> {
     Wal(&'a [TimedValues]),
 }
 
-pub struct Part<'a> {
+pub(crate) struct Part<'a> {
     /// Index of the input.
     pub input: usize,
     pub values: Values<'a>,
 }
 
 #[derive(Default)]
-pub struct FieldParts<'a> {
+pub(crate) struct FieldParts<'a> {
     pub name: Vec<u8>,
     /// Oldest first.
     pub parts: Vec<Part<'a>>,
 }
 
 #[derive(Default)]
-pub struct Series<'a> {
+pub(crate) struct Series<'a> {
     /// The series key as InfluxDB stored it, which may not be canonical.
     pub key: Vec<u8>,
     pub fields: Vec<FieldParts<'a>>,
@@ -282,14 +282,14 @@ impl<'a> Series<'a> {
 }
 
 /// A cursor over the merged series of all inputs, in key order.
-pub struct Walk<'a> {
+pub(crate) struct Walk<'a> {
     cursors: Vec<Cursor<'a>>,
     key: Vec<u8>,
 }
 
 impl<'a> Walk<'a> {
     /// Reads the next series into `series`. Returns false at the end.
-    pub fn next(&mut self, series: &mut Series<'a>, findings: &mut Findings) -> bool {
+    pub(crate) fn next(&mut self, series: &mut Series<'a>, findings: &mut Findings) -> bool {
         series.clear();
         while let Some(least) = self.cursors.iter().filter_map(Cursor::key).min() {
             let split = key::split(least);
@@ -325,7 +325,7 @@ impl<'a> Walk<'a> {
 
 impl Values<'_> {
     /// Returns whether all timestamps are within `span`.
-    pub fn are_within(&self, span: TimeRange) -> bool {
+    pub(crate) fn are_within(&self, span: TimeRange) -> bool {
         match self {
             Self::Blocks { entries, .. } => {
                 entries.iter().all(|entry| span.contains(entry.min_time) && span.contains(entry.max_time))
@@ -335,7 +335,7 @@ impl Values<'_> {
     }
 
     /// Returns the type of the most recently written values within `span`, if there are any.
-    pub fn type_within(&self, span: TimeRange) -> Option<FieldType> {
+    pub(crate) fn type_within(&self, span: TimeRange) -> Option<FieldType> {
         match self {
             Self::Blocks { field_type, entries } => {
                 entries.iter().any(|entry| overlaps(entry, span)).then_some(*field_type)
@@ -348,6 +348,6 @@ impl Values<'_> {
     }
 }
 
-pub fn overlaps(entry: &BlockEntry, span: TimeRange) -> bool {
+pub(crate) fn overlaps(entry: &BlockEntry, span: TimeRange) -> bool {
     entry.min_time < span.end && entry.max_time >= span.start
 }

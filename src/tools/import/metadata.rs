@@ -21,7 +21,7 @@ const BCRYPT_COST_MAX: u32 = 14;
 
 /// Objects that failed to import, and notes about objects that differ from the source.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub lost: Vec<String>,
     pub notes: Vec<String>,
 }
@@ -36,7 +36,7 @@ impl Outcome {
 
 /// Creates databases, retention policies and users. `pause_retention` creates the policies with an infinite
 /// duration, so that nothing expires during an online import.
-pub fn create_schema(
+pub(crate) fn create_schema(
     source: &InfluxMeta,
     target: &Target,
     work: &WorkDir,
@@ -82,7 +82,12 @@ fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) 
 /// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
 /// so a policy counts as paused if it matches what `import-influxdb` creates and the source's duration would
 /// not expire a shard group that only the target has.
-pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &WorkDir, now: i64) -> Result<()> {
+pub(crate) fn adopt_legacy_policies(
+    source: &Source,
+    target: &Target,
+    work: &WorkDir,
+    now: i64,
+) -> Result<()> {
     let data = target.metadata()?;
     if !work.has_legacy_migration(data.cluster_id) {
         return Ok(());
@@ -173,7 +178,12 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
 
 /// Creates continuous queries and subscriptions, and resumes paused retention. The source has already
 /// computed the windows that ended before `computed_until`.
-pub fn finish(source: &InfluxMeta, target: &Target, work: &WorkDir, computed_until: i64) -> Result<Outcome> {
+pub(crate) fn finish(
+    source: &InfluxMeta,
+    target: &Target,
+    work: &WorkDir,
+    computed_until: i64,
+) -> Result<Outcome> {
     let (data, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
         let Some(known) = data.database(&database.name) else {

@@ -17,16 +17,16 @@
 //! ```
 //! Each result is recorded in the work directory, so an interrupted import can resume.
 
-pub mod archives;
-pub mod convert;
-pub mod estimate;
-pub mod fields;
-pub mod merged_input;
-pub mod metadata;
+pub(crate) mod archives;
+pub(crate) mod convert;
+pub(crate) mod estimate;
+pub(crate) mod fields;
+pub(crate) mod merged_input;
+pub(crate) mod metadata;
 mod progress;
-pub mod series_reader;
-pub mod skipped;
-pub mod source;
+pub(crate) mod series_reader;
+pub(crate) mod skipped;
+pub(crate) mod source;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -20,7 +20,7 @@ const VALUE_BYTES: u64 = 4;
 const SIZE_RATIO: u64 = 2;
 
 /// Prints the contents of the source, with time and space estimates.
-pub fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
+pub(crate) fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
     let metadata = &source.metadata;
     outln!("{} databases, {} users", metadata.databases.len(), metadata.users.len());
     for database in &metadata.databases {
@@ -51,13 +51,13 @@ pub fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
 }
 
 /// Prints a progress line for a completed task.
-pub fn progress(done: usize, all: usize, group: &SourceGroup, record: &TaskRecord, took: Duration) {
+pub(crate) fn progress(done: usize, all: usize, group: &SourceGroup, record: &TaskRecord, took: Duration) {
     let values: u64 = record.measurements.iter().map(|totals| totals.values).sum();
     outln!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
 }
 
 /// Prints per-measurement totals, notes and losses. Returns whether anything is missing or was skipped.
-pub fn table(records: &[(SourceGroup, TaskRecord)]) -> bool {
+pub(crate) fn table(records: &[(SourceGroup, TaskRecord)]) -> bool {
     let mut all: BTreeMap<(String, String, String), MeasurementTotals> = BTreeMap::new();
     for (group, record) in records {
         for totals in &record.measurements {

@@ -23,7 +23,7 @@ const MAX_GROUP_LOOKBACK: usize = 8;
 /// Integers up to this magnitude convert to `f64` exactly.
 const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     inputs: &'a Inputs,
     decoder: Decoder,
     windows: Vec<Window>,
@@ -40,10 +40,10 @@ struct CachedTimes {
 }
 
 /// A timestamp and a value that cannot be stored as its field's type.
-pub type RejectedValue = (i64, Value);
+pub(crate) type RejectedValue = (i64, Value);
 
 impl<'a> Reader<'a> {
-    pub fn new(inputs: &'a Inputs) -> Self {
+    pub(crate) fn new(inputs: &'a Inputs) -> Self {
         Self {
             inputs,
             decoder: Decoder::default(),
@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a field's values within `span`, sorted by time and coerced to `target_type`. Values that cannot
     /// be coerced are appended to `rejected`.
-    pub fn field(
+    pub(crate) fn field(
         &mut self,
         series: &Series<'_>,
         field: &FieldParts<'_>,
@@ -216,7 +216,7 @@ fn coerce(decoded: TimedValues, wanted: FieldType, rejected: &mut Vec<RejectedVa
 }
 
 /// Joins per-field columns into rows.
-pub fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
+pub(crate) fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
     if fields.len() == 1
         && let Some((field, TimedValues { times, values })) = fields.pop()
     {
@@ -234,7 +234,7 @@ pub fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
 }
 
 /// Splits `time` into ranges in which the series' data fits in memory.
-pub fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
+pub(crate) fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
     let blocks = |values: &Values<'_>| match values {
         Values::Blocks { entries, .. } => {
             entries.iter().map(|entry| (entry.min_time, u64::from(entry.size))).collect()

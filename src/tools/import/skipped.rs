@@ -10,7 +10,7 @@ use tidemark_line_protocol::format::{put_field_key, put_value};
 use super::source::SourceGroup;
 
 /// Writes skipped values to a file, which is created on first use.
-pub struct SkippedWriter {
+pub(crate) struct SkippedWriter {
     path: PathBuf,
     file: Option<BufWriter<File>>,
     reason: String,
@@ -18,11 +18,11 @@ pub struct SkippedWriter {
 }
 
 impl SkippedWriter {
-    pub fn new(path: &Path) -> Self {
+    pub(crate) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), file: None, reason: String::new(), line: Vec::new() }
     }
 
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         group: &SourceGroup,
         point: (&[u8], &[u8], i64),
@@ -55,7 +55,7 @@ impl SkippedWriter {
         file.write_all(&self.line)
     }
 
-    pub fn finish(self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
         match self.file {
             Some(file) => file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all(),
             None => Ok(()),

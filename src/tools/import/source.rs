@@ -13,7 +13,7 @@ use crate::tsm1::meta::{Group, InfluxMeta};
 use crate::{Result, with_path};
 
 /// The metadata and shard files of an import source.
-pub struct Source {
+pub(crate) struct Source {
     pub metadata: InfluxMeta,
     pub groups: Vec<SourceGroup>,
     /// Notes for the operator.
@@ -26,7 +26,7 @@ pub struct Source {
 
 /// An InfluxDB shard group and its files.
 #[derive(Debug, Clone)]
-pub struct SourceGroup {
+pub(crate) struct SourceGroup {
     pub database: String,
     pub policy: String,
     pub id: u64,
@@ -37,7 +37,7 @@ pub struct SourceGroup {
 
 /// The files of a shard. Each list is ordered oldest first.
 #[derive(Debug, Clone, Default)]
-pub struct ShardFiles {
+pub(crate) struct ShardFiles {
     pub tsm: Vec<PathBuf>,
     pub wal: Vec<PathBuf>,
     /// Backup archives, which replace `tsm` and `wal` when the source is a backup.
@@ -52,26 +52,26 @@ struct Dirs {
 }
 
 impl SourceGroup {
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let start = chrono::DateTime::from_timestamp_nanos(self.start).format("%Y-%m-%dT%H:%M:%SZ");
         format!("{}.{} from {start}", self.database, self.policy)
     }
 
-    pub fn time(&self) -> TimeRange {
+    pub(crate) fn time(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
     }
 
-    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {
         self.shards.iter().flat_map(|shard| shard.tsm.iter().chain(&shard.wal).chain(&shard.archives))
     }
 
     /// Returns the total size of the group's files.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.files().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum()
     }
 
     /// Returns a hash of the paths, sizes and modification times of the group's files.
-    pub fn fingerprint(&self) -> u64 {
+    pub(crate) fn fingerprint(&self) -> u64 {
         let mut text = Vec::new();
         for path in self.files().cloned().chain(self.shards.iter().flat_map(ShardFiles::tombstones)) {
             text.extend_from_slice(path.as_os_str().as_encoded_bytes());
@@ -85,7 +85,7 @@ impl SourceGroup {
 }
 
 impl ShardFiles {
-    pub fn tombstones(&self) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn tombstones(&self) -> impl Iterator<Item = PathBuf> {
         // Cut at the first dot, which also handles `.tsm.bad`.
         self.tsm.iter().map(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -95,7 +95,7 @@ impl ShardFiles {
 }
 
 impl Source {
-    pub fn open(path: &Path) -> Result<Self> {
+    pub(crate) fn open(path: &Path) -> Result<Self> {
         let is_server = path.is_file() || path.join("meta/meta.db").is_file();
         if !is_server && let Some(backups) = archives::find(path)? {
             return Ok(Self::from_backups(backups));
@@ -161,7 +161,7 @@ impl Source {
     }
 
     /// Returns a hash that changes if any source file changes.
-    pub fn fingerprint(&self) -> u64 {
+    pub(crate) fn fingerprint(&self) -> u64 {
         self.groups.iter().fold(0, |sum, group| sum.wrapping_mul(31).wrapping_add(group.fingerprint()))
     }
 }

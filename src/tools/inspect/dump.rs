@@ -14,7 +14,7 @@ use super::rows::Walk;
 use crate::{Result, with_path};
 
 /// Dumps a file and returns whether it is free of corruption.
-pub fn run(path: &Path, with_values: bool) -> Result<bool> {
+pub(crate) fn run(path: &Path, with_values: bool) -> Result<bool> {
     let absolute = path.canonicalize().map_err(with_path(path))?;
     if !absolute.is_file() {
         return Err(format!("{}: expected a TSM file, found a directory", path.display()));

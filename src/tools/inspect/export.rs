@@ -30,7 +30,7 @@ use super::{rows, wal};
 use crate::{Result, with_path};
 
 /// Runs the export and returns whether the data is free of corruption.
-pub fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
+pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
     let scratch = Scratch::new()?;
     if !layout.is_backup {
         wal::replay_into_overlay(layout, &scratch.0)?;

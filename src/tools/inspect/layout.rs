@@ -18,7 +18,7 @@ use crate::common::backup_dir::{METADATA_FILE, read_metadata};
 use crate::{Result, with_path};
 
 /// The directories and metadata of a stopped server or a backup.
-pub struct DataLayout {
+pub(crate) struct DataLayout {
     /// Holds `data/<group>/<shard>`.
     pub root: PathBuf,
     pub disk: BlockingDisk,
@@ -34,7 +34,7 @@ pub struct DataLayout {
 
 /// A shard to inspect.
 #[derive(Debug, Clone)]
-pub struct Shard {
+pub(crate) struct Shard {
     /// `None` if the shard is not in the metadata.
     pub parents: Option<ShardParents>,
     pub group: u64,
@@ -42,7 +42,7 @@ pub struct Shard {
 }
 
 #[derive(Debug, Clone)]
-pub struct ShardParents {
+pub(crate) struct ShardParents {
     pub database: Arc<DatabaseInfo>,
     pub policy: Arc<RetentionPolicyInfo>,
     pub group: Arc<ShardGroupInfo>,
@@ -50,12 +50,12 @@ pub struct ShardParents {
 
 impl Shard {
     /// Returns the shard's directory, relative to the root.
-    pub fn dir(&self) -> String {
+    pub(crate) fn dir(&self) -> String {
         format!("data/{}/{}", self.group, self.id)
     }
 
     /// Returns `database.policy` for display.
-    pub fn policy(&self) -> String {
+    pub(crate) fn policy(&self) -> String {
         match &self.parents {
             Some(known) => format!("{}.{}", known.database.name, known.policy.name),
             None => "(not in metadata)".to_owned(),
@@ -64,7 +64,7 @@ impl Shard {
 }
 
 impl DataLayout {
-    pub fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
+    pub(crate) fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
         if let Some(dir) = dir {
             if dir.join(METADATA_FILE).is_file() {
                 return Ok(Self::open_backup(dir));
@@ -141,7 +141,7 @@ impl DataLayout {
     }
 
     /// Restricts the metadata to a database and retention policy. An empty name matches all.
-    pub fn filter(&mut self, database: &str, policy: &str) -> Result<()> {
+    pub(crate) fn filter(&mut self, database: &str, policy: &str) -> Result<()> {
         if database.is_empty() && policy.is_empty() {
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl DataLayout {
     }
 
     /// Returns the shards on disk, ordered by policy and time. Shards that are not in the metadata come last.
-    pub fn shards(&self) -> Result<Vec<Shard>> {
+    pub(crate) fn shards(&self) -> Result<Vec<Shard>> {
         let mut dirs = BTreeSet::new();
         for group in self.numeric_entries("data")? {
             for shard in self.numeric_entries(&format!("data/{group}"))? {
@@ -182,7 +182,7 @@ impl DataLayout {
     }
 
     /// Returns the numeric entry names of a directory in ascending order, or none if it does not exist.
-    pub fn numeric_entries(&self, dir: &str) -> Result<Vec<u64>> {
+    pub(crate) fn numeric_entries(&self, dir: &str) -> Result<Vec<u64>> {
         let entries = block_on(self.disk.list(dir)).map_err(|error| error.to_string())?;
         let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
         numbers.sort_unstable();
@@ -190,7 +190,7 @@ impl DataLayout {
     }
 
     /// Returns all shards in the metadata, whether or not they are on disk.
-    pub fn known_shards(&self) -> Vec<Shard> {
+    pub(crate) fn known_shards(&self) -> Vec<Shard> {
         let mut shards = Vec::new();
         for database in &self.metadata.databases {
             for policy in &database.retention_policies {
@@ -213,7 +213,7 @@ impl DataLayout {
     }
 
     /// Reads a shard's manifest. If it is missing or corrupt, reports that and returns `None`.
-    pub fn manifest(&self, shard: &Shard, corruptions: &mut CorruptionLog) -> Option<Manifest> {
+    pub(crate) fn manifest(&self, shard: &Shard, corruptions: &mut CorruptionLog) -> Option<Manifest> {
         let dir = shard.dir();
         let entries = block_on(self.disk.list(&dir)).unwrap_or_default();
         if self.is_backup && !entries.iter().any(|entry| entry.name == "manifest") {
@@ -230,7 +230,7 @@ impl DataLayout {
     }
 
     /// Formats an error, with the full path of a corrupt file.
-    pub fn describe_error(&self, error: &tidemark_engine::Error) -> String {
+    pub(crate) fn describe_error(&self, error: &tidemark_engine::Error) -> String {
         match error {
             tidemark_engine::Error::Corrupted { file, offset, what } => {
                 format!("{} at byte {offset}: {what}", self.root.join(file).display())
@@ -240,6 +240,6 @@ impl DataLayout {
     }
 }
 
-pub fn describe_corruption(damage: &tidemark_engine::journal::Corruption) -> String {
+pub(crate) fn describe_corruption(damage: &tidemark_engine::journal::Corruption) -> String {
     format!("{} at byte {}: {}", damage.file, damage.offset, damage.reason)
 }

@@ -37,7 +37,7 @@ impl Totals {
 }
 
 /// Prints a line per shard group. Returns whether the data is free of corruption.
-pub fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+pub(crate) fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     let mut corruptions = print_header(layout);
     outln!(
         "{:>7} {:17} {:17} {:>6} {:>9} {:>10} {:>14} {:>10}  policy",
@@ -94,7 +94,7 @@ pub fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
 }
 
 /// Prints a line per measurement. Returns whether the data is free of corruption.
-pub fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     let mut corruptions = print_header(layout);
     outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
     for policy_shards in shards.chunk_by(|a, b| a.policy() == b.policy()) {

@@ -12,7 +12,7 @@ use tidemark_engine::tsm::{
 use tidemark_line_protocol::format::put_point;
 
 /// A cursor over a file's series that reports and skips corrupt index pages.
-pub struct Walk {
+pub(crate) struct Walk {
     pub schema: Rc<Schema>,
     /// The current series.
     pub series: SeriesEntry,
@@ -21,7 +21,10 @@ pub struct Walk {
 
 impl Walk {
     /// Creates a cursor. Returns `None` if the schema is unreadable, because field names are then unknown.
-    pub async fn begin(reader: &TsmReader<BlockingDisk>, on_error: &mut dyn FnMut(Error)) -> Option<Self> {
+    pub(crate) async fn begin(
+        reader: &TsmReader<BlockingDisk>,
+        on_error: &mut dyn FnMut(Error),
+    ) -> Option<Self> {
         match reader.schema().await {
             // Read one page at a time, so that a corrupt page does not affect the others.
             Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
@@ -33,7 +36,7 @@ impl Walk {
     }
 
     /// Advances to the next series. Returns false at the end.
-    pub async fn next(&mut self, on_error: &mut dyn FnMut(Error)) -> bool {
+    pub(crate) async fn next(&mut self, on_error: &mut dyn FnMut(Error)) -> bool {
         loop {
             match self.cursor.next_into(&mut self.series).await {
                 Ok(has_series) => return has_series,
@@ -47,14 +50,14 @@ impl Walk {
 }
 
 /// Rows of one series, with the schema that names their columns.
-pub struct SeriesRows<'a> {
+pub(crate) struct SeriesRows<'a> {
     pub key: &'a [u8],
     pub schema: &'a Schema,
     pub rows: BlockRows,
 }
 
 /// Passes every readable row of a file to `out`.
-pub async fn for_each(
+pub(crate) async fn for_each(
     reader: &TsmReader<BlockingDisk>,
     on_error: &mut dyn FnMut(Error),
     out: &mut dyn FnMut(SeriesRows<'_>) -> io::Result<()>,
@@ -87,7 +90,7 @@ pub async fn for_each(
 
 impl SeriesRows<'_> {
     /// Appends line protocol for each row whose timestamp passes `time_filter`.
-    pub fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
+    pub(crate) fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
         let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));
         let mut columns: Vec<_> = columns.filter(|(name, _)| !is_version(name)).collect();

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use crate::{Result, with_path};
 
-pub struct Scratch(pub PathBuf);
+pub(crate) struct Scratch(pub PathBuf);
 
 impl Scratch {
-    pub fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let mut attempt = 0;
         loop {
             let dir = std::env::temp_dir().join(format!("tidemark-inspect-{}-{attempt}", std::process::id()));

@@ -27,7 +27,7 @@ struct Totals {
 }
 
 /// Verifies the shards and WALs. Returns whether they are free of corruption.
-pub fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
+pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     let (started, mut read, mut corruptions) = (Instant::now(), Totals::default(), CorruptionLog::default());
     layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
     let mut replayed = HashMap::new();

@@ -49,7 +49,7 @@ async fn replay(
 }
 
 /// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in `overlay_dir`.
-pub fn replay_into_overlay(layout: &mut DataLayout, changes: &Path) -> Result<()> {
+pub(crate) fn replay_into_overlay(layout: &mut DataLayout, changes: &Path) -> Result<()> {
     let wals = layout.numeric_entries("wal")?;
     if wals.is_empty() {
         return Ok(());

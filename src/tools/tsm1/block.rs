@@ -28,17 +28,17 @@ const VALUES_MAX: usize = 1 << 20;
 const SNAPPY_RATIO_MAX: usize = 32;
 
 /// Field types, indexed by their type code in TSM files.
-pub const TYPES: [FieldType; 5] =
+pub(crate) const TYPES: [FieldType; 5] =
     [FieldType::Float, FieldType::Integer, FieldType::Boolean, FieldType::String, FieldType::Unsigned];
 
 /// Returns the field type for a TSM type code.
-pub fn type_of(number: u8) -> Result<FieldType> {
+pub(crate) fn type_of(number: u8) -> Result<FieldType> {
     TYPES.get(usize::from(number)).copied().ok_or(Malformed("unknown value type"))
 }
 
 /// A block with a verified checksum, split into its sections.
 #[derive(Debug, Clone, Copy)]
-pub struct Block<'a> {
+pub(crate) struct Block<'a> {
     pub field_type: FieldType,
     /// Encoded timestamps. Fields that were written together usually have identical bytes here.
     pub times: &'a [u8],
@@ -46,7 +46,7 @@ pub struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    pub fn open(bytes: &'a [u8]) -> Result<Self> {
+    pub(crate) fn open(bytes: &'a [u8]) -> Result<Self> {
         let mut bytes = ByteReader(bytes);
         let expected = bytes.u32()?;
         if checksum::crc32(bytes.0) != expected {
@@ -61,7 +61,7 @@ impl<'a> Block<'a> {
 
 /// Decodes blocks into columns, reusing its buffers.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub(crate) struct Decoder {
     padded: Vec<u8>,
     strings: Vec<u8>,
 }
@@ -69,7 +69,7 @@ pub struct Decoder {
 impl Decoder {
     /// Decodes a timestamp section and appends it to `out`. Fails unless the timestamps are strictly
     /// ascending.
-    pub fn times(&self, bytes: &[u8], out: &mut Vec<i64>) -> Result<()> {
+    pub(crate) fn times(&self, bytes: &[u8], out: &mut Vec<i64>) -> Result<()> {
         let (mut bytes, start) = (ByteReader(bytes), out.len());
         let head = bytes.u8()?;
         let scale = 10u64.pow(u32::from(head & 15));
@@ -104,7 +104,7 @@ impl Decoder {
     }
 
     /// Decodes a value section and appends it to `out`, which must have the block's type.
-    pub fn values(&mut self, bytes: &[u8], out: &mut ColumnData) -> Result<()> {
+    pub(crate) fn values(&mut self, bytes: &[u8], out: &mut ColumnData) -> Result<()> {
         let (head, rest) = bytes.split_first().ok_or(Malformed("block has no values"))?;
         match (out, head >> 4) {
             (ColumnData::Float(values), 1) => float::decode(rest, &mut self.padded, values),
@@ -135,7 +135,7 @@ impl Decoder {
     }
 
     /// Decodes a block into new timestamp and value columns.
-    pub fn decode(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
+    pub(crate) fn decode(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
         let (mut times, mut values) = (Vec::new(), Column::empty(block.field_type).data);
         self.times(block.times, &mut times)?;
         self.values(block.values, &mut values)?;

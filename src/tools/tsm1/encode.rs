@@ -12,7 +12,7 @@ use super::{checksum, float, simple8b};
 const POWER_MAX: u8 = 12;
 
 /// Encodes `range` of `times` and `values` as a block and appends it to `out`. The range must not be empty.
-pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
+pub(crate) fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.push(type_number(values.field_type()));
@@ -26,7 +26,7 @@ pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &
 }
 
 /// Returns the TSM type code of a field type.
-pub fn type_number(field_type: FieldType) -> u8 {
+pub(crate) fn type_number(field_type: FieldType) -> u8 {
     TYPES.iter().position(|known| *known == field_type).unwrap_or_default() as u8
 }
 

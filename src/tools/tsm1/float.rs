@@ -19,7 +19,7 @@ const END: u64 = 0x7ff8_0000_0000_0001;
 const PADDING: usize = 24;
 
 /// Decodes floats and appends them to `out`. `padded` is a scratch buffer.
-pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<()> {
+pub(crate) fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<()> {
     padded.clear();
     padded.extend_from_slice(bytes);
     padded.extend_from_slice(&[0; PADDING]);
@@ -82,7 +82,7 @@ impl BitReader<'_> {
 }
 
 /// Encodes floats and appends them to `out`.
-pub fn encode(values: &[f64], out: &mut Vec<u8>) {
+pub(crate) fn encode(values: &[f64], out: &mut Vec<u8>) {
     let mut bits = BitWriter { out, word: 0, free: 64 };
     let (mut previous, mut window) = (None, None);
     for value in values.iter().map(|value| value.to_bits()).chain([END]) {

@@ -11,18 +11,18 @@ fn separator(key: &[u8]) -> Option<usize> {
 }
 
 /// Splits a key into series and field. Returns `None` if it has no separator.
-pub fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let at = separator(key)?;
     Some((&key[..at], &key[at + SEPARATOR.len()..]))
 }
 
 /// Returns whether the separator occurs more than once, which makes the split ambiguous.
-pub fn is_ambiguous(key: &[u8]) -> bool {
+pub(crate) fn is_ambiguous(key: &[u8]) -> bool {
     split(key).is_some_and(|(_, field)| separator(field).is_some())
 }
 
 /// Builds a key in `out`, replacing its contents.
-pub fn join_into(series: &[u8], field: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn join_into(series: &[u8], field: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(series);
     out.extend_from_slice(SEPARATOR);

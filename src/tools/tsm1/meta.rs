@@ -123,7 +123,7 @@ pub struct Privilege {
 
 /// The wrapper around the metadata in a portable backup.
 #[derive(Clone, PartialEq, Message)]
-pub struct PortableMeta {
+pub(crate) struct PortableMeta {
     #[prost(bytes = "vec", required, tag = "1")]
     pub data: Vec<u8>,
     #[prost(uint64, required, tag = "2")]
@@ -131,7 +131,7 @@ pub struct PortableMeta {
 }
 
 impl PortableMeta {
-    pub fn read(bytes: &[u8]) -> Result<InfluxMeta> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<InfluxMeta> {
         let outer = Self::decode(bytes).map_err(|_| Malformed("invalid portable backup metadata"))?;
         InfluxMeta::read(&outer.data)
     }
@@ -141,7 +141,7 @@ impl PortableMeta {
 /// information.
 const LEGACY_MAGIC: u64 = 0x5959_0101;
 
-pub fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {
+pub(crate) fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {
     let mut bytes = ByteReader(bytes);
     if bytes.u64()? != LEGACY_MAGIC {
         return Err(Malformed("invalid legacy backup metadata"));
@@ -151,7 +151,7 @@ pub fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {
 }
 
 impl InfluxMeta {
-    pub fn read(bytes: &[u8]) -> Result<Self> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<Self> {
         // Even a server without databases writes the required fields.
         if bytes.is_empty() {
             return Err(Malformed("metadata is empty"));

@@ -11,17 +11,17 @@
 //! A value is identified by its key, `series#!~#field`, and its timestamp. Among duplicates, a later file
 //! wins, and the WAL wins over all files. Numbers are big-endian.
 
-pub mod block;
+pub(crate) mod block;
 mod checksum;
-pub mod encode;
+pub(crate) mod encode;
 mod float;
-pub mod key;
+pub(crate) mod key;
 pub mod meta;
 mod simple8b;
-pub mod tombstone;
-pub mod tsm_file;
+pub(crate) mod tombstone;
+pub(crate) mod tsm_file;
 pub mod tsm_writer;
-pub mod wal;
+pub(crate) mod wal;
 
 #[cfg(test)]
 mod tests;
@@ -36,7 +36,7 @@ type Result<T, E = Malformed> = std::result::Result<T, E>;
 
 /// An unreadable location in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Corruption {
+pub(crate) struct Corruption {
     pub path: PathBuf,
     pub offset: u64,
     pub reason: String,

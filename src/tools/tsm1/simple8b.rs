@@ -27,7 +27,7 @@ const PACKINGS: [(usize, u32); 16] = [
 
 /// Calls `on_value` with every decoded number.
 #[inline]
-pub fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
+pub(crate) fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
     if !rest.is_empty() {
         return Err(Malformed("simple8b data length is not a multiple of 8"));
@@ -64,7 +64,7 @@ fn unpack<const COUNT: u32, const BITS: u32>(word: u64, each: &mut impl FnMut(u6
 }
 
 /// Packs the numbers and appends them to `out`. Returns false and appends nothing if one exceeds 60 bits.
-pub fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
+pub(crate) fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
     if numbers.iter().any(|&number| number >= 1 << 60) {
         return false;
     }

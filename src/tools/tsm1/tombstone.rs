@@ -20,7 +20,7 @@ const ZIPPED_PARTS: u32 = 0x1504;
 
 /// Deletes a key's values in `from..=to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tombstone {
+pub(crate) struct Tombstone {
     pub key: Vec<u8>,
     pub from: i64,
     pub to: i64,
@@ -28,14 +28,14 @@ pub struct Tombstone {
 
 /// The tombstones of a file.
 #[derive(Debug, Default)]
-pub struct Tombstones {
+pub(crate) struct Tombstones {
     pub all: Vec<Tombstone>,
     /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
     /// values.
     pub is_v2: bool,
 }
 
-pub fn read(bytes: &[u8]) -> Result<Tombstones> {
+pub(crate) fn read(bytes: &[u8]) -> Result<Tombstones> {
     let mut rest = ByteReader(bytes);
     match rest.u32() {
         Ok(RECORDS) => Ok(Tombstones { all: records(rest.0)?, is_v2: true }),

@@ -18,7 +18,7 @@ use tidemark_engine::model::binary::Malformed;
 
 use super::{ByteReader, Corruption, block};
 
-pub const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
+pub(crate) const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
 const TAIL_BYTES: u64 = 8;
 const ENTRY_BYTES: usize = 28;
 
@@ -27,7 +27,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// An open TSM file.
 #[derive(Debug)]
-pub struct TsmFile {
+pub(crate) struct TsmFile {
     file: File,
     path: PathBuf,
     index_at: u64,
@@ -36,7 +36,7 @@ pub struct TsmFile {
 
 /// The location and time range of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockEntry {
+pub(crate) struct BlockEntry {
     pub min_time: i64,
     pub max_time: i64,
     pub offset: u64,
@@ -44,7 +44,7 @@ pub struct BlockEntry {
 }
 
 impl TsmFile {
-    pub fn open(path: &Path) -> Result<Self, Corruption> {
+    pub(crate) fn open(path: &Path) -> Result<Self, Corruption> {
         let corrupt = |offset, what: String| Corruption { path: path.to_owned(), offset, reason: what };
         let failed = |error: io::Error| corrupt(0, error.to_string());
         let file = File::open(path).map_err(failed)?;
@@ -62,17 +62,17 @@ impl TsmFile {
         Ok(Self { file, path: path.to_owned(), index_at, index_end })
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the total size of the blocks.
-    pub fn block_bytes(&self) -> u64 {
+    pub(crate) fn block_bytes(&self) -> u64 {
         self.index_at - MAGIC.len() as u64
     }
 
     /// Returns a cursor over the keys.
-    pub fn keys(&self) -> Keys<'_> {
+    pub(crate) fn keys(&self) -> Keys<'_> {
         Keys {
             index: Index { file: self, buffer: Vec::new(), at: 0, read_to: self.index_at },
             key: Vec::new(),
@@ -91,7 +91,7 @@ impl TsmFile {
 }
 
 /// A cursor over a file's keys. Each key's blocks are in time order.
-pub struct Keys<'f> {
+pub(crate) struct Keys<'f> {
     index: Index<'f>,
     pub key: Vec<u8>,
     pub field_type: FieldType,
@@ -100,7 +100,7 @@ pub struct Keys<'f> {
 
 impl Keys<'_> {
     /// Advances to the next key. Returns false at the end.
-    pub fn next(&mut self) -> Result<bool, Corruption> {
+    pub(crate) fn next(&mut self) -> Result<bool, Corruption> {
         let (file, offset) = (self.index.file, self.index.offset());
         if offset == file.index_end {
             return Ok(false);
@@ -171,14 +171,14 @@ impl Index<'_> {
 
 /// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
-pub struct Window {
+pub(crate) struct Window {
     bytes: Vec<u8>,
     offset: u64,
 }
 
 impl Window {
     /// Returns the bytes of a block, reading from the file if they are not buffered.
-    pub fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
+    pub(crate) fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
         let size = entry.size as usize;
         let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_at);
         if end.is_none() {

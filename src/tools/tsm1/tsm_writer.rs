@@ -17,7 +17,7 @@ const BLOCK_VALUES: usize = 1000;
 const BLOCKS_MAX: usize = u16::MAX as usize;
 
 /// Maximum values per key in one file.
-pub const VALUES_MAX: usize = BLOCKS_MAX * BLOCK_VALUES;
+pub(crate) const VALUES_MAX: usize = BLOCKS_MAX * BLOCK_VALUES;
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -99,7 +99,7 @@ impl TsmWriter {
     }
 
     /// Returns the number of bytes written so far, excluding the index.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.written
     }
 

@@ -23,14 +23,14 @@ const KEY_BYTES: usize = 160;
 
 /// Timestamps and values of one type, in write order. The last value for a timestamp wins.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TimedValues {
+pub(crate) struct TimedValues {
     pub times: Vec<i64>,
     pub values: ColumnData,
 }
 
 /// The combined contents of WAL segments.
 #[derive(Debug, Default)]
-pub struct Cache {
+pub(crate) struct Cache {
     /// Values by key. A key has several runs only if influxd accepted values of different types.
     pub keys: BTreeMap<Vec<u8>, Vec<TimedValues>>,
     /// Approximate memory use.
@@ -40,7 +40,7 @@ pub struct Cache {
 
 /// How a segment ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SegmentEnd {
+pub(crate) enum SegmentEnd {
     Complete,
     /// The entry at this offset is truncated, because influxd stopped while writing it.
     Torn {
@@ -49,12 +49,12 @@ pub enum SegmentEnd {
 }
 
 /// A deleted key and inclusive time range, to be applied to files spilled from earlier segments.
-pub type Delete<'a> = (&'a [u8], i64, i64);
+pub(crate) type Delete<'a> = (&'a [u8], i64, i64);
 
 impl Cache {
     /// Applies a segment and calls `on_delete` for each delete. If an entry is complete but invalid, returns
     /// its offset and the error.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         segment: &[u8],
         mut on_delete: impl FnMut(Delete<'_>),
@@ -149,7 +149,7 @@ impl Cache {
 
 impl TimedValues {
     /// Retains only the values whose timestamp satisfies `predicate`.
-    pub fn retain(&mut self, predicate: impl Fn(i64) -> bool) {
+    pub(crate) fn retain(&mut self, predicate: impl Fn(i64) -> bool) {
         let indexes: Vec<usize> = (0..self.times.len()).filter(|&at| predicate(self.times[at])).collect();
         if indexes.len() < self.times.len() {
             self.values = select_values(&self.values, &indexes);
@@ -158,7 +158,7 @@ impl TimedValues {
     }
 
     /// Returns the values sorted by time, with only the last value for each timestamp.
-    pub fn sorted_and_deduplicated(&self) -> Self {
+    pub(crate) fn sorted_and_deduplicated(&self) -> Self {
         let mut order: Vec<usize> = (0..self.times.len()).collect();
         order.sort_by_key(|&at| self.times[at]);
         let is_last =
@@ -172,7 +172,7 @@ impl TimedValues {
 }
 
 /// Returns the values at the given indexes.
-pub fn select_values(values: &ColumnData, at: &[usize]) -> ColumnData {
+pub(crate) fn select_values(values: &ColumnData, at: &[usize]) -> ColumnData {
     match values {
         ColumnData::Float(values) => ColumnData::Float(at.iter().map(|&at| values[at]).collect()),
         ColumnData::Integer(values) => ColumnData::Integer(at.iter().map(|&at| values[at]).collect()),

@@ -33,7 +33,7 @@ const LINES_PER_YIELD: usize = 256;
 
 /// A rejected line and the reason for its rejection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RejectedLine {
+pub(crate) struct RejectedLine {
     /// The line's byte offset in the body, or the point's index.
     pub at: usize,
     pub text: String,
@@ -41,7 +41,7 @@ pub struct RejectedLine {
 }
 
 impl RejectedLine {
-    pub fn new(at: usize, line: &[u8], reason: String) -> Self {
+    pub(crate) fn new(at: usize, line: &[u8], reason: String) -> Self {
         let mut text = String::from_utf8_lossy(line).into_owned();
         text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
         Self { at, text, reason }
@@ -50,7 +50,7 @@ impl RejectedLine {
 
 /// Returns the rejected lines of a body. If `is_truncated` is set, the last line may be incomplete and is
 /// ignored.
-pub async fn find_rejected_lines(
+pub(crate) async fn find_rejected_lines(
     cores: &Cores,
     request: &WriteRequest<'_>,
     body: &[u8],
@@ -91,7 +91,7 @@ pub async fn find_rejected_lines(
 }
 
 /// Returns the rejected points, formatted as lines.
-pub async fn find_rejected_points(
+pub(crate) async fn find_rejected_points(
     cores: &Cores,
     request: &WriteRequest<'_>,
     points: &Points,

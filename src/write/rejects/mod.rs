@@ -4,7 +4,7 @@
 //! task checks them line by line after the client has its response. Core 0 stores the results. Each core has
 //! one collector, which lives as long as its writer.
 
-pub mod classify;
+pub(crate) mod classify;
 
 use std::cell::{Cell, OnceCell};
 use std::future::Future;
@@ -34,7 +34,7 @@ const LINES_PER_MESSAGE: usize = 1_000;
 
 /// The clients that sent a batch. Different parts may come from different clients.
 #[derive(Debug, Clone, Default)]
-pub struct Senders {
+pub(crate) struct Senders {
     /// Empty if the client is anonymous.
     user: String,
     /// The byte offset or point index at which each peer's part starts.
@@ -42,12 +42,12 @@ pub struct Senders {
 }
 
 impl Senders {
-    pub fn single(user: &str, peer: Peer) -> Self {
+    pub(crate) fn single(user: &str, peer: Peer) -> Self {
         Self { user: user.to_owned(), parts: vec![(0, peer)] }
     }
 
     /// Records that the input from position `at` onward comes from `peer`.
-    pub fn record(&mut self, at: usize, peer: Peer) {
+    pub(crate) fn record(&mut self, at: usize, peer: Peer) {
         if self.parts.last().is_none_or(|(_, last)| *last != peer) {
             self.parts.push((at, peer));
         }
@@ -111,13 +111,13 @@ impl Default for RejectCollector {
 }
 
 /// Returns whether a write failed because of its content, so that a retry would fail too.
-pub fn is_rejection(result: &Result<Written, WriteError>) -> bool {
+pub(crate) fn is_rejection(result: &Result<Written, WriteError>) -> bool {
     matches!(result, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
 }
 
 impl RejectCollector {
     /// Queues a line protocol body for checking if any of it was rejected.
-    pub fn record_lines(
+    pub(crate) fn record_lines(
         &self,
         request: &WriteRequest<'_>,
         result: &Result<Written, WriteError>,
@@ -132,7 +132,7 @@ impl RejectCollector {
     }
 
     /// Queues points from another protocol for checking if any were rejected.
-    pub fn record_points(
+    pub(crate) fn record_points(
         &self,
         request: &WriteRequest<'_>,
         result: &Result<Written, WriteError>,
@@ -145,7 +145,7 @@ impl RejectCollector {
     }
 
     /// Queues unparsable input from another protocol. `request` identifies the intended destination.
-    pub fn record_unparsable(
+    pub(crate) fn record_unparsable(
         &self,
         request: &WriteRequest<'_>,
         rejected: Vec<RejectedLine>,
@@ -180,7 +180,7 @@ impl RejectCollector {
     }
 
     /// Checks queued writes until all clones of the collector are dropped.
-    pub fn run(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn run(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
         self.view.get_or_init(|| cores.view().clone());
         let receiver = self.receiver.clone();
         async move {

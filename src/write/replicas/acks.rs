@@ -10,7 +10,7 @@ use tidemark_meta::ClusterMeta;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The in-flight batches of a write and their acknowledgments.
-pub struct AckTracker {
+pub(crate) struct AckTracker {
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     progress: RefCell<Vec<BatchAcks>>,
@@ -67,7 +67,7 @@ impl BatchAcks {
 }
 
 impl AckTracker {
-    pub fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
+    pub(crate) fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
         let progress = batches.iter().map(|routed| {
             let outstanding = routed.shard().serving().count();
             let required = consistency.required(outstanding);
@@ -108,7 +108,7 @@ impl AckTracker {
     }
 
     /// Returns the indexes of the batches for each owner.
-    pub fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
+    pub(crate) fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, routed) in self.batches.iter().enumerate() {
             for owner in &routed.shard().owners {
@@ -118,11 +118,11 @@ impl AckTracker {
         by_node
     }
 
-    pub fn record_ack(&self, at: usize, node: NodeId) {
+    pub(crate) fn record_ack(&self, at: usize, node: NodeId) {
         self.record_response(at, node, |progress| progress.acked += 1);
     }
 
-    pub fn record_rejection(&self, at: usize, node: NodeId, error: WriteError) {
+    pub(crate) fn record_rejection(&self, at: usize, node: NodeId, error: WriteError) {
         self.record_response(at, node, |progress| {
             if !matches!(error, WriteError::TooLarge(_)) {
                 progress.rejection.get_or_insert(error);
@@ -135,13 +135,13 @@ impl AckTracker {
         });
     }
 
-    pub fn mark_dropped(&self, at: usize) {
+    pub(crate) fn mark_dropped(&self, at: usize) {
         self.progress.borrow_mut()[at].is_dropped = true;
         self.changed.raise();
     }
 
     /// Fails the batches whose shards are no longer in `meta`.
-    pub fn fail_dropped_shards(&self, metadata: &ClusterMeta) {
+    pub(crate) fn fail_dropped_shards(&self, metadata: &ClusterMeta) {
         let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(metadata));
         gone.for_each(|(at, _)| self.mark_dropped(at));
     }
@@ -155,7 +155,7 @@ impl AckTracker {
         self.changed.raise();
     }
 
-    pub fn is_decided(&self) -> bool {
+    pub(crate) fn is_decided(&self) -> bool {
         let progress = self.progress.borrow();
         let waits_for_all = self.consistency == Consistency::Reachable;
         let is_done = |batch: &BatchAcks| batch.is_met() && !(waits_for_all && batch.outstanding > 0);
@@ -164,7 +164,7 @@ impl AckTracker {
 
     /// Returns an error for each batch that has not met the level. If one batch has failed, those still in
     /// flight get its error instead of a timeout.
-    pub fn errors(&self) -> Vec<Option<WriteError>> {
+    pub(crate) fn errors(&self) -> Vec<Option<WriteError>> {
         let progress = self.progress.borrow();
         let first_error = progress.iter().find(|progress| progress.has_failed()).map(BatchAcks::error);
         let error = |progress: &BatchAcks| match progress {

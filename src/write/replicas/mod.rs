@@ -111,7 +111,7 @@ pub struct Replicas<L> {
 }
 
 /// The state needed to write to other nodes.
-pub struct PeerContext {
+pub(crate) struct PeerContext {
     pub nodes: Rc<dyn Nodes>,
     pub hints: Rc<dyn Hints>,
     pub runtime: Runtime,
@@ -135,17 +135,17 @@ impl Replicas<LocalCores> {
 }
 
 impl<L: LocalReplica> Replicas<L> {
-    pub fn standalone(local: L) -> Self {
+    pub(crate) fn standalone(local: L) -> Self {
         Self { local, peers: Rc::default(), retry_filter: Rc::default() }
     }
 
     /// Enables replication to other nodes. Panics if called twice.
-    pub fn join(&self, peers: PeerContext) {
+    pub(crate) fn join(&self, peers: PeerContext) {
         assert!(self.peers.set(peers).is_ok(), "BUG: the node joined the cluster twice");
     }
 
     /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
-    pub fn unreachable_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
         self.peers.get().map_or_else(Vec::new, |peers| self.unreachable_for(peers, PLACEMENT_DOWNTIME_MAX))
     }
 
@@ -192,7 +192,7 @@ impl<L: LocalReplica> Replicas<L> {
     }
 
     /// Returns the hinted handoff statistics.
-    pub fn statistics(&self) -> Vec<TaggedStats> {
+    pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
         self.peers.get().map_or_else(Vec::new, |peers| peers.hints.statistics())
     }
 

@@ -20,7 +20,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A client for a shard group's type authority, which may be local or remote.
-pub struct AuthorityClient<'a, L> {
+pub(crate) struct AuthorityClient<'a, L> {
     pub replicas: &'a Replicas<L>,
     pub peers: &'a PeerContext,
     /// When the write stops retrying.

@@ -17,12 +17,12 @@ const HASHES_MAX: usize = 1 << 16;
 
 /// The hashes of batches whose consistency level could not be met on arrival.
 #[derive(Default)]
-pub struct RetryFilter(RefCell<HashSet<u64>>);
+pub(crate) struct RetryFilter(RefCell<HashSet<u64>>);
 
 impl RetryFilter {
     /// Rejects a batch that was seen before and still cannot meet `consistency`. May clear the batch's
     /// version.
-    pub fn check(
+    pub(crate) fn check(
         &self,
         routed: &mut RoutedBatch,
         level: Consistency,

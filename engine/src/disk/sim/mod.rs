@@ -156,7 +156,7 @@ impl SimDisk {
     }
 
     /// Makes `count` consecutive reads fail with EIO, after `after` more reads.
-    pub fn fail_reads(&self, after: u64, count: u64) {
+    pub(crate) fn fail_reads(&self, after: u64, count: u64) {
         let mut state = self.state.borrow_mut();
         let first = state.reads + after;
         state.fail_reads_at = first..first + count;
@@ -219,7 +219,7 @@ impl SimDisk {
 
     /// Like [`SimDisk::crash`], but `seed` selects the unsynced changes that survive. Call it repeatedly to
     /// get several crash images of one state.
-    pub fn crash_with_seed(&self, seed: u64) -> SimDisk {
+    pub(crate) fn crash_with_seed(&self, seed: u64) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
             state.stopped = Some(StopMode::Fails);
@@ -271,7 +271,7 @@ impl SimDisk {
     }
 
     /// Truncates a stored file, to simulate corruption.
-    pub fn truncate_file(&self, path: &str, length: usize) {
+    pub(crate) fn truncate_file(&self, path: &str, length: usize) {
         self.corrupt(path, |node| {
             node.bytes.truncate(length);
             node.durable.truncate(length);

@@ -38,16 +38,16 @@ impl BatchBuilder {
         Self::default()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.row_count == 0
     }
 
-    pub fn row_count(&self) -> usize {
+    pub(crate) fn row_count(&self) -> usize {
         self.row_count as usize
     }
 
     /// Returns the size in bytes that the finished batch will have.
-    pub fn byte_len(&self) -> usize {
+    pub(crate) fn byte_len(&self) -> usize {
         self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
     }
 
@@ -193,7 +193,7 @@ fn shape_length(shape: &[u8]) -> usize {
 
 /// Returns the length of the common prefix of two keys.
 #[inline]
-pub fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     let mut at = 0;
     // Adjacent keys usually share a long prefix, so compare eight bytes at a time.
     while let (Some(left), Some(right)) = (a[at..].first_chunk::<8>(), b[at..].first_chunk::<8>()) {

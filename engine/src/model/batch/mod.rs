@@ -13,11 +13,13 @@ use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
 use crate::limits::KEY_BYTES_MAX;
 
-pub use builder::{BatchBuilder, shared_prefix};
-pub use values::{copy_values, put_value, take_value, value_length};
+pub use builder::BatchBuilder;
+pub(crate) use builder::shared_prefix;
+pub(crate) use values::copy_values;
+pub use values::{put_value, take_value, value_length};
 
 /// Size of the header in bytes.
-pub const HEADER_BYTES: usize = 48;
+pub(crate) const HEADER_BYTES: usize = 48;
 const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
 /// Header flag: all field types have been checked against the registered types.
@@ -142,7 +144,7 @@ impl Batch {
 
     /// Returns a copy without the rows whose shape is marked in `rejected`, and without series and shapes
     /// that become unused.
-    pub fn without_shapes(&self, rejected: &[bool]) -> Self {
+    pub(crate) fn without_shapes(&self, rejected: &[bool]) -> Self {
         let (keys, mut builder) = (self.series().decode_all(), BatchBuilder::new());
         let (mut series, mut shapes) = (vec![None; self.series_count()], vec![None; self.shape_count()]);
         for row in self.rows().filter(|row| !rejected[row.shape as usize]) {
@@ -250,7 +252,7 @@ impl<'a> SeriesTable<'a> {
     /// Advances `key` to the next series' key and returns its hash. `key` must hold the previous key, or be
     /// empty on the first call.
     #[inline]
-    pub fn next(&mut self, key: &mut Vec<u8>) -> Option<u64> {
+    pub(crate) fn next(&mut self, key: &mut Vec<u8>) -> Option<u64> {
         let (hash, shared, rest) = self.next_entry()?;
         key.truncate(shared);
         key.extend_from_slice(rest);
@@ -260,7 +262,7 @@ impl<'a> SeriesTable<'a> {
     /// Like [`Self::next`], but appends the key to `arena`, in which the previous key starts at offset
     /// `previous`.
     #[inline]
-    pub fn next_into(&mut self, arena: &mut Vec<u8>, previous: usize) -> Option<u64> {
+    pub(crate) fn next_into(&mut self, arena: &mut Vec<u8>, previous: usize) -> Option<u64> {
         let (hash, shared, rest) = self.next_entry()?;
         arena.reserve(shared + rest.len());
         arena.extend_from_within(previous..previous + shared);
@@ -271,7 +273,7 @@ impl<'a> SeriesTable<'a> {
     /// Returns the next series' hash, the length of the prefix shared with the previous key, and the key's
     /// suffix.
     #[inline(always)]
-    pub fn next_entry(&mut self) -> Option<(u64, usize, &'a [u8])> {
+    pub(crate) fn next_entry(&mut self) -> Option<(u64, usize, &'a [u8])> {
         let (hash, rest) = self.rest.split_first_chunk::<8>()?;
         let mut rest = rest;
         let [shared, length] = take_varints(&mut rest)?;
@@ -334,7 +336,7 @@ impl<'a> ShapeRef<'a> {
         &self.bytes[2..2 + length]
     }
 
-    pub fn field_count(&self) -> usize {
+    pub(crate) fn field_count(&self) -> usize {
         le_u16(self.bytes, 2 + le_u16(self.bytes, 0) as usize) as usize
     }
 

@@ -43,7 +43,7 @@ pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
 
 /// Copies a row's values, avoiding a `memcpy` call in the common case of a single eight-byte value.
 #[inline]
-pub fn copy_values(to: &mut [u8], values: &[u8]) {
+pub(crate) fn copy_values(to: &mut [u8], values: &[u8]) {
     match (to.first_chunk_mut::<8>(), values.first_chunk::<8>()) {
         (Some(to), Some(number)) if values.len() == 8 => *to = *number,
         _ => to.copy_from_slice(values),

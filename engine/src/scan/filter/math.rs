@@ -31,7 +31,7 @@ pub(super) enum Function {
 }
 
 impl Function {
-    pub fn by_name(name: &str) -> Option<Self> {
+    pub(crate) fn by_name(name: &str) -> Option<Self> {
         Some(match name {
             "abs" => Self::Abs,
             "floor" => Self::Floor,
@@ -55,7 +55,7 @@ impl Function {
         })
     }
 
-    pub fn arity(self) -> usize {
+    pub(crate) fn arity(self) -> usize {
         match self {
             Self::Atan2 | Self::Pow | Self::Log => 2,
             _ => 1,
@@ -66,7 +66,7 @@ impl Function {
         matches!(self, Self::Abs | Self::Floor | Self::Ceil | Self::Round)
     }
 
-    pub fn type_of(self, arguments: &[FieldType]) -> Option<FieldType> {
+    pub(crate) fn type_of(self, arguments: &[FieldType]) -> Option<FieldType> {
         use FieldType::*;
         if arguments.iter().any(|argument| matches!(argument, Boolean | String)) {
             return None;

@@ -112,7 +112,7 @@ impl Program {
 
     /// Returns the expression's type, given the types of [`Program::fields`]. Returns `None` if the result is
     /// absent in every row.
-    pub fn type_of(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
+    pub(crate) fn type_of(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
         type_of(&self.root, types, self.division)
     }
 
@@ -155,13 +155,13 @@ impl SeriesProgram {
 
     /// Returns false only if no row of a block can pass. `bounds` returns the minimum and maximum of a
     /// column, or `None` if they are unknown or not numeric.
-    pub fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
+    pub(crate) fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
         self.root.may_pass(bounds)
     }
 }
 
 /// Returns the selected rows of a column.
-pub fn keep_selected(column: &Column, selected: &Bitmap) -> Column {
+pub(crate) fn keep_selected(column: &Column, selected: &Bitmap) -> Column {
     let rows: Vec<usize> = selected_rows(selected);
     take_rows(column, &rows)
 }

@@ -31,7 +31,7 @@ pub(super) enum Truth {
 }
 
 impl<'a> Operand<'a> {
-    pub fn from_column(column: &'a Column) -> Self {
+    pub(crate) fn from_column(column: &'a Column) -> Self {
         let present = column.present.as_ref().map(Cow::Borrowed);
         match &column.data {
             ColumnData::Float(values) => Self::Float(Cow::Borrowed(values), present),
@@ -42,7 +42,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    pub fn from_times(times: &'a [i64]) -> Self {
+    pub(crate) fn from_times(times: &'a [i64]) -> Self {
         Self::Integer(Cow::Borrowed(times), None)
     }
 
@@ -70,7 +70,7 @@ impl<'a> Operand<'a> {
     }
 
     /// Converts the values to floats. Returns `None` if the operand is not numeric.
-    pub fn floats(&self) -> Option<Side<'_, f64>> {
+    pub(crate) fn floats(&self) -> Option<Side<'_, f64>> {
         Some(match self {
             Self::Constant(value) => Side::Scalar(match value.as_ref() {
                 Value::Float(value) => *value,
@@ -149,7 +149,7 @@ impl<'a> Operand<'a> {
     }
 
     /// Interprets the operand as a condition. Absent and non-boolean values are false.
-    pub fn truth(self) -> Truth {
+    pub(crate) fn truth(self) -> Truth {
         match self {
             Self::Constant(value) => Truth::Constant(matches!(value.as_ref(), Value::Boolean(true))),
             Self::Boolean(values, present) => {
@@ -161,7 +161,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    pub fn into_column(self, rows: usize) -> Column {
+    pub(crate) fn into_column(self, rows: usize) -> Column {
         fn column(data: ColumnData, present: Presence<'_>) -> Column {
             Column { data, present: present.map(Cow::into_owned) }
         }

@@ -87,12 +87,12 @@ impl PartialTable {
     }
 
     /// Returns the memory usage in bytes, excluding the contents of selected strings.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         // Each window has a start time, a map entry, and a value and timestamp per call.
         self.starts.len() * (8 + 20 + 17 * self.calls.len())
     }
 
-    pub fn windows(&self) -> usize {
+    pub(crate) fn windows(&self) -> usize {
         self.starts.len()
     }
 
@@ -117,13 +117,13 @@ impl PartialTable {
     }
 
     /// Aggregates rows for a single call. All rows must be within the window of `slot`.
-    pub fn add_call_rows(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
+    pub(crate) fn add_call_rows(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
         self.states[call].add_rows(slot, times, column, 0..times.len());
     }
 
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
     #[inline]
-    pub fn slot(&mut self, start: i64) -> usize {
+    pub(crate) fn slot(&mut self, start: i64) -> usize {
         for near in [self.recent, self.recent + 1] {
             if self.starts.get(near) == Some(&start) {
                 self.recent = near;
@@ -141,7 +141,7 @@ impl PartialTable {
     }
 
     /// Adds `count` to a `count` call.
-    pub fn add_count(&mut self, slot: usize, call: usize, count: u64) {
+    pub(crate) fn add_count(&mut self, slot: usize, call: usize, count: u64) {
         if let State::Count(counts) = &mut self.states[call] {
             counts[slot] = counts[slot].wrapping_add(count as i64);
         }
@@ -149,7 +149,7 @@ impl PartialTable {
 
     /// Adds a precomputed sum that follows this module's rules. Ignores a sum whose type differs from the
     /// column's.
-    pub fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
+    pub(crate) fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
         match (&mut self.states[call], sum) {
             (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |current| current + sum),
             (State::SumInteger(totals), Value::Integer(sum)) => {
@@ -163,7 +163,7 @@ impl PartialTable {
     }
 
     /// Offers one value to a selector call.
-    pub fn offer(&mut self, slot: usize, call: usize, time: i64, value: &Value) {
+    pub(crate) fn offer(&mut self, slot: usize, call: usize, time: i64, value: &Value) {
         match (&mut self.states[call], value) {
             (State::Float(current), Value::Float(value)) => current.offer(slot, time, *value),
             (State::Integer(current), Value::Integer(value)) => current.offer(slot, time, *value),
@@ -176,7 +176,14 @@ impl PartialTable {
 
     /// Returns whether `value`, at some time in `earliest..=latest`, could change the state. If not, a block
     /// with these statistics need not be read.
-    pub fn could_win(&self, slot: usize, call: usize, value: &Value, earliest: i64, latest: i64) -> bool {
+    pub(crate) fn could_win(
+        &self,
+        slot: usize,
+        call: usize,
+        value: &Value,
+        earliest: i64,
+        latest: i64,
+    ) -> bool {
         match (&self.states[call], value) {
             (State::Float(current), Value::Float(value)) => current.could_win(slot, value, earliest, latest),
             (State::Integer(current), Value::Integer(value)) => {
@@ -197,7 +204,7 @@ impl PartialTable {
 
     /// Returns whether any value in `earliest..=latest` could change the state of a `first` or `last` call.
     /// Always true for other calls.
-    pub fn could_win_at(&self, slot: usize, call: usize, earliest: i64, latest: i64) -> bool {
+    pub(crate) fn could_win_at(&self, slot: usize, call: usize, earliest: i64, latest: i64) -> bool {
         match &self.states[call] {
             State::Float(current) => current.could_win_at(slot, earliest, latest),
             State::Integer(current) => current.could_win_at(slot, earliest, latest),

@@ -30,7 +30,7 @@ use crate::tsm::{
     BlockEntry, ColumnSelection, ColumnSummary, FieldId, KeySet, LazyBlockList, Statistics, TsmReader,
 };
 
-pub use self::series::SeriesStream;
+pub(crate) use self::series::SeriesStream;
 
 /// Returns the deletes that apply to a series in one file, given the series key.
 pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
@@ -71,7 +71,7 @@ impl<D: Disk> ShardSources<D> {
     }
 
     /// Returns the sources of these shards, opening the files that overlap `time`.
-    pub async fn open_all(views: Vec<ShardView<D>>, time: TimeRange) -> Result<Vec<Self>> {
+    pub(crate) async fn open_all(views: Vec<ShardView<D>>, time: TimeRange) -> Result<Vec<Self>> {
         let mut shards = Vec::with_capacity(views.len());
         for view in views {
             let mut files = Vec::with_capacity(view.files.len());
@@ -96,7 +96,7 @@ impl<D: Disk> ShardSources<D> {
 
 impl<D: Disk> FileSource<D> {
     /// Returns a range that contains all of the file's timestamps.
-    pub fn span(&self) -> TimeRange {
+    pub(crate) fn span(&self) -> TimeRange {
         file_span(&self.reader)
     }
 
@@ -107,7 +107,7 @@ impl<D: Disk> FileSource<D> {
 
 /// A series in one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Occurrence {
+pub(crate) struct Occurrence {
     pub source: u32,
     /// The series' position in the source.
     pub position: u32,
@@ -115,7 +115,7 @@ pub struct Occurrence {
 
 /// A series and its location in each source, oldest source first.
 #[derive(Debug, Clone)]
-pub struct FoundSeries {
+pub(crate) struct FoundSeries {
     /// The canonical series key.
     pub key: Vec<u8>,
     pub occurrences: Vec<SeriesLocation>,
@@ -123,7 +123,7 @@ pub struct FoundSeries {
 
 /// The location of a series in one source.
 #[derive(Debug, Clone)]
-pub struct SeriesLocation {
+pub(crate) struct SeriesLocation {
     pub occurrence: Occurrence,
     /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
     pub blocks: Option<LazyBlockList>,
@@ -131,24 +131,24 @@ pub struct SeriesLocation {
 
 impl FoundSeries {
     /// Returns the memory usage in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.key.len() + 64 + size_of::<SeriesLocation>() * self.occurrences.len() + self.blocks_bytes()
     }
 
     /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
-    pub fn blocks_bytes(&self) -> usize {
+    pub(crate) fn blocks_bytes(&self) -> usize {
         self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(LazyBlockList::bytes).sum()
     }
 
     /// Drops the block indexes. They are looked up again when needed.
-    pub fn drop_blocks(&mut self) {
+    pub(crate) fn drop_blocks(&mut self) {
         self.occurrences.iter_mut().for_each(|found| found.blocks = None);
     }
 }
 
 /// A block of one series in one source that has been listed but not yet read.
 #[derive(Debug, Clone)]
-pub struct Block {
+pub(crate) struct Block {
     pub time_min: i64,
     pub time_max: i64,
     pub rows: usize,
@@ -175,14 +175,14 @@ enum BlockData {
 
 /// A hint that the caller reads `rows` rows from one end of the series first, and may then stop.
 #[derive(Debug, Clone, Copy)]
-pub struct LimitHint {
+pub(crate) struct LimitHint {
     pub rows: usize,
     pub descending: bool,
 }
 
 /// The blocks of an occurrence in time order, and the deletes that apply to its source.
 #[derive(Default)]
-pub struct BlockListing {
+pub(crate) struct BlockListing {
     pub blocks: Vec<Block>,
     /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
     /// direction.
@@ -193,7 +193,7 @@ pub struct BlockListing {
 /// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
 /// source does not store it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ColumnStats {
+pub(crate) struct ColumnStats {
     pub field_type: FieldType,
     /// The number of rows that have a value.
     pub count: usize,
@@ -206,7 +206,7 @@ pub struct ColumnStats {
 
 /// Which blocks of each series the caller expects to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccessPattern {
+pub(crate) enum AccessPattern {
     /// All blocks.
     Everything,
     /// Usually only the oldest blocks, or none at all.
@@ -227,7 +227,7 @@ const COLUMN_READ_NS: u64 = 60;
 const LIST_NEWEST_NS: u64 = 2_000;
 
 /// The files and caches that one scan reads. See the module documentation.
-pub struct Sources<D: Disk> {
+pub(crate) struct Sources<D: Disk> {
     measurement: Vec<u8>,
     list: Vec<Source<D>>,
     /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
@@ -247,7 +247,11 @@ enum Source<D: Disk> {
 
 impl<D: Disk> Sources<D> {
     /// Opens the sources that may have rows of the measurement within `time`.
-    pub async fn open(shards: Vec<ShardSources<D>>, measurement: &[u8], time: TimeRange) -> Result<Self> {
+    pub(crate) async fn open(
+        shards: Vec<ShardSources<D>>,
+        measurement: &[u8],
+        time: TimeRange,
+    ) -> Result<Self> {
         let (mut list, pace) = (Vec::new(), YieldBudget::new());
         for shard in shards {
             for file in shard.files {
@@ -279,7 +283,11 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Returns a stream of the measurement's series that match the filter, in key order.
-    pub async fn series(&self, filter: Option<&TagFilter>, access: AccessPattern) -> Result<SeriesStream<D>> {
+    pub(crate) async fn series(
+        &self,
+        filter: Option<&TagFilter>,
+        access: AccessPattern,
+    ) -> Result<SeriesStream<D>> {
         let matcher = TagMatcher::optional(filter)?;
         let mut feeds: Vec<Feed<D>> = self.list.iter().map(|_| Feed::End).collect();
         let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.list.len()];
@@ -332,7 +340,7 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Returns a range that contains all rows of the occurrence.
-    pub fn span(&self, occurrence: Occurrence) -> TimeRange {
+    pub(crate) fn span(&self, occurrence: Occurrence) -> TimeRange {
         match &self.list[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
             Source::File { file, .. } => file.span(),
@@ -341,7 +349,7 @@ impl<D: Disk> Sources<D> {
 
     /// Lists the blocks of an occurrence that overlap `time`. Blocks beyond the rows in `hint` may be
     /// omitted.
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         location: &SeriesLocation,
         key: &[u8],
@@ -399,7 +407,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
     /// `Some(None)` if the block does not have the column.
-    pub fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
+    pub(crate) fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
         let (BlockData::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
             (&block.body, &self.list[block.source as usize])
         else {
@@ -428,7 +436,7 @@ impl<D: Disk> Sources<D> {
     /// Returns the first or last value of a column of an unread file block, provided that every row has a
     /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
     /// the column.
-    pub fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
+    pub(crate) fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
         let Some(stats) = self.column_stats(block, field)? else { return Some(None) };
         if stats.count != block.rows {
             return None;
@@ -437,14 +445,14 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Returns the first or last row of a block whose rows were already copied from the cache.
-    pub fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
+    pub(crate) fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
         let BlockData::Cached(rows) = &block.body else { return None };
         let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
         Some(rows.slice(at, at + 1))
     }
 
     /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
-    pub fn edge_row(&self, block: &Block, field_names: &[Vec<u8>], is_last: bool) -> Option<Rows> {
+    pub(crate) fn edge_row(&self, block: &Block, field_names: &[Vec<u8>], is_last: bool) -> Option<Rows> {
         if let Some(row) = self.cached_edge_row(block, is_last) {
             return Some(row);
         }
@@ -460,7 +468,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
     /// unknown or inexact, as for integers beyond 2^53.
-    pub fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
+    pub(crate) fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
         let stats = self.column_stats(block, field)??;
         let exact = |value: Value| match value {
             Value::Float(value) => Some(value),
@@ -472,7 +480,7 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Reads the given fields of a block.
-    pub async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
+    pub(crate) async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
         let rows = self.read_block(block, field_names).await?;
         self.pace.consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
         Ok(rows)
@@ -480,7 +488,7 @@ impl<D: Disk> Sources<D> {
 
     /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
     /// versions if any source has them.
-    pub async fn read_to_merge(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
+    pub(crate) async fn read_to_merge(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
         if !self.has_versions {
             return self.read(block, field_names).await;
         }
@@ -521,17 +529,17 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    pub fn file_count(&self) -> u64 {
+    pub(crate) fn file_count(&self) -> u64 {
         self.list.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
     }
 
     /// Returns whether any file has tombstones.
-    pub fn has_masks(&self) -> bool {
+    pub(crate) fn has_masks(&self) -> bool {
         self.list.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
     }
 
     /// Returns the number of rows that a series has in caches.
-    pub fn cached_rows(&self, series: &FoundSeries) -> u64 {
+    pub(crate) fn cached_rows(&self, series: &FoundSeries) -> u64 {
         let rows =
             series.occurrences.iter().map(|found| match &self.list[found.occurrence.source as usize] {
                 Source::Cache(cache) => cache.row_count(found.occurrence.position) as u64,
@@ -542,7 +550,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns the number and total size of the series' blocks within `time`, for each file that has the
     /// series.
-    pub async fn file_blocks(&self, series: &FoundSeries, time: TimeRange) -> Result<Vec<(u64, u64)>> {
+    pub(crate) async fn file_blocks(&self, series: &FoundSeries, time: TimeRange) -> Result<Vec<(u64, u64)>> {
         let mut counts = Vec::new();
         for found in &series.occurrences {
             if let Source::File { .. } = &self.list[found.occurrence.source as usize] {
@@ -554,7 +562,7 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Calls `visit` with the key of every series of the measurement that has rows in a cache.
-    pub async fn each_cached_key(&self, mut each: impl FnMut(&[u8])) {
+    pub(crate) async fn each_cached_key(&self, mut each: impl FnMut(&[u8])) {
         for source in &self.list {
             let Source::Cache(cache) = source else { continue };
             let sorted = cache.sorted(&self.pace).await;
@@ -569,7 +577,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns up to `max` of the smallest values of a tag key from each file. The result is not sorted
     /// across files.
-    pub async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
+    pub(crate) async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
         let mut values = Vec::new();
         for source in &self.list {
             let Source::File { file, .. } = source else { continue };
@@ -589,7 +597,7 @@ impl<D: Disk> Sources<D> {
 
 impl Block {
     /// Returns the block's rows if they are already in memory, or else the block itself.
-    pub fn into_rows(self) -> std::result::Result<Rows, Self> {
+    pub(crate) fn into_rows(self) -> std::result::Result<Rows, Self> {
         match self.body {
             BlockData::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
             body => Err(Self { body, ..self }),
@@ -597,7 +605,7 @@ impl Block {
     }
 
     /// Returns the size of the block on disk, or 0 for a cache block.
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         match &self.body {
             BlockData::Cached(_) | BlockData::CachedLazy { .. } => 0,
             BlockData::File { entries, at, .. } => entries[*at as usize].data_length,

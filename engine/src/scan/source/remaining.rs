@@ -22,7 +22,7 @@ enum Remaining {
 
 impl<D: Disk> Sources<D> {
     /// Returns whether the series has a row that is not deleted.
-    pub async fn is_alive(&self, series: &FoundSeries) -> Result<bool> {
+    pub(crate) async fn is_alive(&self, series: &FoundSeries) -> Result<bool> {
         for found in &series.occurrences {
             let Source::File { file, .. } = &self.list[found.occurrence.source as usize] else {
                 return Ok(true);
@@ -42,7 +42,7 @@ impl<D: Disk> Sources<D> {
 
     /// Adds the fields that a series still has in files with tombstones. If a block's first or last row
     /// remains, all of its fields are added.
-    pub async fn add_remaining_fields(
+    pub(crate) async fn add_remaining_fields(
         &self,
         series: &FoundSeries,
         fields: &mut BTreeSet<(Vec<u8>, FieldType)>,

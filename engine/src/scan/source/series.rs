@@ -15,7 +15,7 @@ use crate::model::series_key;
 use crate::tsm::{KeySet, KeySetBuilder, SeriesCursor, SeriesEntry};
 
 /// A stream of series in key order, returned by [`Sources::series`].
-pub struct SeriesStream<D: Disk> {
+pub(crate) struct SeriesStream<D: Disk> {
     feeds: Vec<Feed<D>>,
     /// For each source, the files that have the same series.
     mirrors: Vec<Vec<MirrorFile>>,
@@ -102,7 +102,7 @@ impl<D: Disk> SeriesStream<D> {
         Ok(stream)
     }
 
-    pub async fn next(&mut self, sources: &Sources<D>) -> Result<Option<FoundSeries>> {
+    pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<FoundSeries>> {
         let Some((key, mut occurrences)) = self.heads.pop_first() else { return Ok(None) };
         for found in &occurrences {
             let source = found.occurrence.source;

@@ -39,12 +39,12 @@ pub(in crate::store) struct Backlog {
 
 impl UnflushedEntries {
     /// Counts a record. Call this before adding the record's entries.
-    pub fn begin_record(&mut self) {
+    pub(crate) fn begin_record(&mut self) {
         self.records_since_first += u64::from(self.sequences.is_some());
     }
 
     /// Adds an entry of `bytes` bytes.
-    pub fn add_entry(&mut self, sequence: u64, bytes: usize) {
+    pub(crate) fn add_entry(&mut self, sequence: u64, bytes: usize) {
         let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
         self.sequences = Some(first..=sequence);
         self.records_since_first = self.records_since_first.max(1);
@@ -52,19 +52,19 @@ impl UnflushedEntries {
         self.bytes += bytes as u64;
     }
 
-    pub fn remove_entry(&mut self, bytes: usize) {
+    pub(crate) fn remove_entry(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes as u64);
     }
 }
 
 impl Backlog {
     /// Returns whether any entries or writes are waiting to be applied.
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.is_pending
     }
 
     /// Returns the bytes waiting to be applied, both in the WAL and in memory.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.unflushed.bytes + self.waiting_bytes
     }
 }

@@ -26,7 +26,7 @@ pub(in crate::store) enum Work {
 }
 
 impl Pending {
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes as u64
     }
 }
@@ -38,7 +38,7 @@ pub(in crate::store) struct Completion {
 }
 
 impl Completion {
-    pub fn complete(&self, result: Result<()>) {
+    pub(crate) fn complete(&self, result: Result<()>) {
         *self.result.borrow_mut() = Some(result);
         self.done.raise();
     }
@@ -46,7 +46,7 @@ impl Completion {
 
 impl Work {
     /// Appends the WAL entries for this work to `entries`.
-    pub fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
+    pub(crate) fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
             Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
                 shard: write.shard,

@@ -20,14 +20,14 @@ pub(in crate::store) struct ClockIndex(VecDeque<(u64, u64)>);
 pub(in crate::store) struct InheritedWrites(pub BTreeMap<u64, Vec<Write>>);
 
 impl InheritedWrites {
-    pub fn insert(&mut self, shard: ShardRef, batch: &[u8]) {
+    pub(crate) fn insert(&mut self, shard: ShardRef, batch: &[u8]) {
         let Some((clock, _)) = Batch::peek_version(batch) else { return };
         self.0.entry(clock).or_default().push((shard, batch.to_vec()));
         let last = self.0.last_key_value().map_or(0, |(clock, _)| *clock);
         self.remove_before(last.saturating_sub(ORPHAN_TAIL_NS));
     }
 
-    pub fn remove_before(&mut self, before: u64) {
+    pub(crate) fn remove_before(&mut self, before: u64) {
         self.0 = self.0.split_off(&before);
     }
 }
@@ -36,7 +36,7 @@ impl ClockIndex {
     /// Records that `next_sequence` is the next sequence number at `hlc`, and drops the pairs that
     /// `replicated_before` makes obsolete. Returns the first sequence number to retain, which is 0 until
     /// `replicated_before` reaches the first recorded timestamp.
-    pub fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
+    pub(crate) fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
         }
@@ -51,7 +51,7 @@ impl ClockIndex {
     }
 
     /// Returns a sequence number such that all earlier records were written before `hlc`.
-    pub fn first_after(&self, clock: u64) -> u64 {
+    pub(crate) fn first_after(&self, clock: u64) -> u64 {
         let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= clock);
         recorded.map_or(0, |(_, sequence)| *sequence)
     }

@@ -68,7 +68,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Reads the first of `blocks` like [`Self::read_block`]. On a cache miss, also prefetches some of the
     /// others. The blocks must belong to one series and be in order.
-    pub async fn read_with_prefetch(
+    pub(crate) async fn read_with_prefetch(
         &self,
         blocks: &[BlockEntry],
         selection: ColumnSelection<'_>,
@@ -224,7 +224,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Returns a block's verified data without decoding it, for copying to another file.
-    pub async fn read_block_bytes(&self, block: &BlockEntry) -> Result<Vec<u8>> {
+    pub(crate) async fn read_block_bytes(&self, block: &BlockEntry) -> Result<Vec<u8>> {
         if block.is_inline {
             return Ok(self.chunks(block)?.1);
         }
@@ -235,7 +235,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Returns the verified data of as many leading `blocks` as fit in one read, and at least one. The blocks
     /// must be in file order.
-    pub async fn read_run_bytes(&self, blocks: &[BlockEntry]) -> Result<Vec<Vec<u8>>> {
+    pub(crate) async fn read_run_bytes(&self, blocks: &[BlockEntry]) -> Result<Vec<Vec<u8>>> {
         let Some(first) = blocks.iter().find(|block| !block.is_inline) else {
             return blocks.iter().map(|block| Ok(self.chunks(block)?.1)).collect();
         };
@@ -300,7 +300,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Decodes a block from its already verified data.
-    pub fn decode_block(
+    pub(crate) fn decode_block(
         &self,
         block: &BlockEntry,
         bytes: &[u8],

@@ -57,7 +57,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Looks up a series by position.
-    pub async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
+    pub(crate) async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
         let Some(page_at) = self.inner.top.page_at(position) else { return Ok(None) };
         let mut cursor = self.cursor(b"");
         (cursor.page_at, cursor.time) = (page_at, time);

@@ -99,7 +99,7 @@ struct Continuation {
 
 impl LazyBlockList {
     /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let share_of = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
         let rest = self.rest.as_ref().map_or(0, |rest| size_of::<Continuation>() + share_of(&rest.page));
         share_of(&self.page) + rest
@@ -295,7 +295,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Decodes a series' block entries. Intermediate pages outside `time` are skipped, but individual blocks
     /// are not filtered.
-    pub async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
+    pub(crate) async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
         let mut blocks = Vec::new();
         let LazyBlockList { page, entries, rest } = lazy;
         self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
@@ -319,7 +319,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Returns the newest blocks that overlap `time`, enough to total `rows` rows. It may return more blocks
     /// than necessary.
-    pub async fn list_newest_blocks(
+    pub(crate) async fn list_newest_blocks(
         &self,
         lazy: &LazyBlockList,
         time: TimeRange,
@@ -343,17 +343,17 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Returns the fingerprint of a measurement's series, if an earlier scan cached it.
-    pub fn key_set(&self, measurement: &[u8]) -> Option<KeySet> {
+    pub(crate) fn key_set(&self, measurement: &[u8]) -> Option<KeySet> {
         self.inner.key_sets.get(measurement)
     }
 
     /// Caches the fingerprint computed by a scan over all series of a measurement.
-    pub fn cache_key_set(&self, measurement: &[u8], set: KeySet) {
+    pub(crate) fn cache_key_set(&self, measurement: &[u8], set: KeySet) {
         self.inner.key_sets.insert(measurement, set);
     }
 
     /// Returns the series keys at `positions`, which must be ascending. Reads each page once.
-    pub async fn keys_at(&self, positions: &[u32]) -> Result<Vec<Vec<u8>>> {
+    pub(crate) async fn keys_at(&self, positions: &[u32]) -> Result<Vec<Vec<u8>>> {
         let mut keys = Vec::with_capacity(positions.len());
         let mut rest = positions;
         while let Some(&position) = rest.first() {
@@ -489,7 +489,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Verifies one index page and all of its blocks, bypassing the block cache. Returns the number of bytes
     /// read.
-    pub async fn verify_page(&self, at: usize, pace: &YieldBudget) -> Result<u64> {
+    pub(crate) async fn verify_page(&self, at: usize, pace: &YieldBudget) -> Result<u64> {
         let page = self.read_page(at).await?;
         let mut read = page.bytes.len() as u64;
         let (mut from, mut key, mut series, mut blocks) = (page.series_start(), Vec::new(), 0, Vec::new());
@@ -522,7 +522,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Verifies the header, the schema and the tag pages. Returns the number of bytes read.
-    pub async fn verify_sections(&self) -> Result<u64> {
+    pub(crate) async fn verify_sections(&self) -> Result<u64> {
         if self.read(0, MAGIC.len()).await? != MAGIC {
             return Err(self.corrupted(0, "header: not a Tidemark TSM file"));
         }

@@ -75,7 +75,7 @@ impl<D: Disk> TagValues<D> {
     }
 
     /// Appends the positions of the series that have the current value, in ascending order.
-    pub fn positions(&self, out: &mut Positions) -> Result<()> {
+    pub(crate) fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
         let series = self.reader.meta().series;
         self.or_corrupt(EncodedPositions { bytes, series }.decode(out))

@@ -112,7 +112,7 @@ fn pair_over(seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> (Pipe, 
 
 impl Pipe {
     /// Cuts both directions. Buffered bytes are lost, and both ends get errors.
-    pub fn cut(&self) {
+    pub(crate) fn cut(&self) {
         for direction in &mut self.wire.borrow_mut().directions {
             direction.is_cut = true;
             direction.bytes.clear();
@@ -231,7 +231,7 @@ struct Backlog {
 }
 
 impl PipeListener {
-    pub fn connect(&self, seed: u64, faults: Faults) -> Pipe {
+    pub(crate) fn connect(&self, seed: u64, faults: Faults) -> Pipe {
         self.connect_over(seed, faults, None)
     }
 

@@ -23,14 +23,14 @@ struct Inner {
 
 /// A one-way link between two hosts. While it is closed, traffic stalls without an error.
 #[derive(Default)]
-pub struct Link {
+pub(crate) struct Link {
     is_closed: Cell<bool>,
     waiting: RefCell<Vec<Waker>>,
 }
 
 impl Link {
     /// Returns whether the link is open. If not, the task is woken when it opens.
-    pub fn is_open(&self, cx: &Context<'_>) -> bool {
+    pub(crate) fn is_open(&self, cx: &Context<'_>) -> bool {
         if self.is_closed.get() {
             self.waiting.borrow_mut().push(cx.waker().clone());
         }

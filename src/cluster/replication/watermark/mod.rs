@@ -51,7 +51,7 @@ const PROGRESS_TTL_NS: u64 = 4_000_000_000;
 
 /// Polls all nodes and publishes the progress to every core. Runs on core 0 until shutdown. `record_gaps`
 /// records writes that a node is missing.
-pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, record_gaps: GapRecorder) {
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, record_gaps: GapRecorder) {
     let (runtime, local_node) = (cores.runtime().clone(), NodeId(cores.node()));
     let mut tracker = WatermarkTracker {
         local_node,

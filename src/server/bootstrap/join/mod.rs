@@ -69,7 +69,7 @@ fn error_text(error: tidemark_engine::Error) -> String {
 }
 
 /// Opens the meta store and returns it with the initial state for all cores.
-pub async fn open_meta<D: Disk>(
+pub(crate) async fn open_meta<D: Disk>(
     runtime: &Runtime,
     meta_disk: D,
     data_disk: &D,
