@@ -21,7 +21,7 @@ pub struct Options {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    shape: Workload,
+    workload: Workload,
     /// Lines per request.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
@@ -95,7 +95,7 @@ pub fn run(options: &Options) -> Result<(), String> {
         let with = with.unwrap_or_default();
         client.query("", &format!("CREATE DATABASE \"{}\"{with}", target.database))?;
     }
-    let bodies = workload::generate(&options.shape, options.batch);
+    let bodies = workload::generate(&options.workload, options.batch);
     let input_bytes: u64 = bodies.iter().map(|body| body.bytes.len() as u64).sum();
     let bodies = if options.gzip { compress(bodies)? } else { bodies };
     let lines: u64 = bodies.iter().map(|body| u64::from(body.lines)).sum();
@@ -130,8 +130,10 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     let mut report = Report::default();
     report.text("server", &target.name);
-    report
-        .text("load", format!("{:?} {} x {}", options.shape.kind, options.shape.hosts, options.shape.steps));
+    report.text(
+        "load",
+        format!("{:?} {} x {}", options.workload.kind, options.workload.hosts, options.workload.steps),
+    );
     report.count("lines", lines);
     report.count("values", values);
     report.number("seconds", elapsed);
@@ -169,7 +171,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     report.count("retries", retries);
     report.count("errors", errors);
-    let expected = u64::from(options.shape.hosts) * u64::from(options.shape.steps);
+    let expected = u64::from(options.workload.hosts) * u64::from(options.workload.steps);
     let counted = if options.no_verify { None } else { Some(count_stored_points(&mut client, options)?) };
     if let Some(counted) = counted {
         report.count("points_expected", expected);
@@ -390,7 +392,7 @@ impl Sender {
 
 /// Queries the number of stored points of one field, which should equal hosts × steps.
 fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, String> {
-    let (measurement, field) = options.shape.counted_field();
+    let (measurement, field) = options.workload.counted_field();
     match options.target.dialect {
         Dialect::Influx => {
             let statement = format!("SELECT count({field}) FROM {measurement}");
@@ -400,7 +402,7 @@ fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, St
             Ok(count.as_u64().unwrap_or(0))
         }
         Dialect::Victoria => {
-            let shape = &options.shape;
+            let shape = &options.workload;
             let span = i64::from(shape.steps) * i64::from(shape.interval) + 3_600;
             let promql = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
             let path = format!(

@@ -38,7 +38,7 @@ pub struct Options {
     /// The preloaded workload, which determines the hosts, the queried time ranges and the first new
     /// timestamp.
     #[command(flatten)]
-    shape: Workload,
+    workload: Workload,
     /// Queries to run in rotation.
     #[arg(
         long,
@@ -145,7 +145,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.target.dialect != Dialect::Influx {
         return Err("mixed supports only --dialect influx".to_owned());
     }
-    let shape = &options.shape;
+    let shape = &options.workload;
     let after = Workload {
         start: shape.start + i64::from(shape.steps) * i64::from(shape.interval),
         steps: GENERATED_STEPS,
@@ -191,7 +191,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 }
 
 fn build_report(options: &Options, full: &WriteStats, rate: f64, rounds: &[Round]) -> Report {
-    let shape = &options.shape;
+    let shape = &options.workload;
     let mut report = Report::default();
     let seconds = f64::from(options.rounds) * options.seconds as f64;
     report.text("server", &options.target.name);
@@ -254,14 +254,14 @@ fn query_loop(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Q
             .map_err(|error| format!("failed to set nice value {}: {error}", options.query_nice))?;
     }
     let mut client = Client::new(&options.target.address);
-    let mut random = Random(options.shape.seed);
+    let mut random = Random(options.workload.seed);
     let mut stats =
         QueryStats { all: histogram(), by_query: options.only.iter().map(|_| histogram()).collect() };
     let started = Instant::now();
     let (mut round, mut queries_sent) = (0, 0_u32);
     while started.elapsed() < time && !ended.load(Ordering::Relaxed) {
         for (at, name) in options.only.iter().enumerate() {
-            let query = queries::generate(name, &options.shape, &mut random)
+            let query = queries::generate(name, &options.workload, &mut random)
                 .ok_or_else(|| format!("unknown query {name}"))?;
             let Some(path) = path(&options.target, &query) else { continue };
             let mut begun = Instant::now();

@@ -20,7 +20,7 @@ pub struct Options {
     target: Target,
     /// The preloaded workload, which determines the hosts and time ranges.
     #[command(flatten)]
-    shape: Workload,
+    workload: Workload,
     /// Runs only the named queries.
     #[arg(long, value_delimiter = ',', value_parser = queries::names())]
     only: Vec<String>,
@@ -49,11 +49,11 @@ pub fn run(options: &Options) -> Result<(), String> {
         }
         // Seed by name, so that every server gets the same queries regardless of which others ran before.
         let hash = name.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-        let mut random = Random(options.shape.seed ^ hash);
+        let mut random = Random(options.workload.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("BUG: invalid histogram precision");
         let (mut bytes, cpu_before, mut measured) = (0, cpu(), 0);
         for round in 0..=options.repeat {
-            let Some(query) = queries::generate(name, &options.shape, &mut random) else { break };
+            let Some(query) = queries::generate(name, &options.workload, &mut random) else { break };
             let Some(path) = path(&options.target, &query) else { break };
             let begun = Instant::now();
             let response = client.post(&path, "", b"")?;

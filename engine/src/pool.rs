@@ -129,10 +129,6 @@ impl Pool {
 }
 
 impl Reservation {
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Returns the number of bytes still available in the pool.
     pub(crate) fn free(&self) -> u64 {
         self.pool.free()

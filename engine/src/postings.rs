@@ -150,21 +150,6 @@ pub(crate) fn union(a: &[u32], b: &[u32]) -> Positions {
     out
 }
 
-/// Returns the union of many lists. Sorts their concatenation once instead of merging them pairwise.
-pub(crate) fn union_all(sets: &[Positions]) -> Positions {
-    match sets {
-        [] => Vec::new(),
-        [one] => one.clone(),
-        [a, b] => union(a, b),
-        _ => {
-            let mut out: Positions = sets.concat();
-            out.sort_unstable();
-            out.dedup();
-            out
-        }
-    }
-}
-
 /// Returns the index of the first element that is at least `position`, using an exponential search.
 fn gallop(sorted: &[u32], position: u32) -> usize {
     let mut step = 1;
@@ -196,10 +181,6 @@ mod tests {
             prop_assert_eq!(intersect(&left, &right), a.intersection(&b).copied().collect::<Vec<_>>());
             prop_assert_eq!(union(&left, &right), a.union(&b).copied().collect::<Vec<_>>());
             prop_assert_eq!(subtract(&left, &right), a.difference(&b).copied().collect::<Vec<_>>());
-            prop_assert_eq!(
-                union_all(&[left.clone(), right.clone(), left.clone()]),
-                a.union(&b).copied().collect::<Vec<_>>()
-            );
         }
 
         #[test]

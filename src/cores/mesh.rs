@@ -52,9 +52,4 @@ impl MeshEndpoint {
     pub(crate) fn core(&self) -> usize {
         self.core
     }
-
-    /// Returns the number of cores.
-    pub(crate) fn cores(&self) -> usize {
-        self.senders.len()
-    }
 }

@@ -3,7 +3,7 @@
 //! The output parses back to the same point. Names are escaped as in `series_key`, floats use their shortest
 //! representation, integers have an `i` or `u` suffix, and strings are quoted.
 
-use tidemark_engine::model::{Batch, FieldType, Value, batch, series_key};
+use tidemark_engine::model::{FieldType, Value, batch, series_key};
 
 /// Appends `measurement,tag=value field=value timestamp` without a newline. `key` is a canonical series key.
 pub fn put_point<'a>(
@@ -21,16 +21,6 @@ pub fn put_point<'a>(
     }
     out.push(b' ');
     out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
-}
-
-/// Appends each row of a batch as a newline-terminated line.
-pub(crate) fn put_batch(out: &mut Vec<u8>, points: &Batch) {
-    let series = points.series().decode_all();
-    for row in points.rows() {
-        let key = series.get(row.series).1;
-        put_row(out, key, points.shape(row.shape).fields(), row.values, row.timestamp);
-        out.push(b'\n');
-    }
 }
 
 /// Appends a row as a line without a newline. `values` holds the field values in batch encoding.
@@ -113,16 +103,6 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
     let text = buffer.format_finite(value);
     // Omit a trailing `.0`, as InfluxDB's export does.
     out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
-}
-
-/// Returns the suffix that marks a number's type in line protocol.
-#[inline]
-pub(crate) fn type_suffix(field_type: FieldType) -> &'static str {
-    match field_type {
-        FieldType::Integer => "i",
-        FieldType::Unsigned => "u",
-        _ => "",
-    }
 }
 
 #[cfg(test)]

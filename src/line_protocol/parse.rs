@@ -160,6 +160,7 @@ impl Parser {
     }
 
     /// Returns the number of lines parsed by the fast path so far.
+    #[cfg(test)]
     pub(crate) fn lines_fast(&self) -> u64 {
         self.lines_fast
     }

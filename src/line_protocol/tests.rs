@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tidemark_engine::model::batch::take_value;
-use tidemark_engine::model::{FieldType, TIME_MAX, TIME_MIN, Value, series_key};
+use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, series_key};
 
 use super::*;
 
@@ -672,6 +672,9 @@ fn complete_line_requires_a_definite_line_end() {
 
 #[test]
 fn type_suffix_matches_line_protocol() {
-    assert_eq!(format::type_suffix(FieldType::Integer), "i");
-    assert_eq!(format::type_suffix(FieldType::Float), "");
+    for (value, expected) in [(Value::Integer(1), "1i"), (Value::Float(1.5), "1.5")] {
+        let mut out = Vec::new();
+        format::put_value(&mut out, &value);
+        assert_eq!(out, expected.as_bytes());
+    }
 }

@@ -269,15 +269,6 @@ impl ClusterMeta {
         self.users.iter().find(|user| user.name == name)
     }
 
-    /// Returns the progress of a continuous query, or `None` if it has never run.
-    pub(crate) fn continuous_query_run(
-        &self,
-        database: DatabaseId,
-        name: &str,
-    ) -> Option<&ContinuousQueryRun> {
-        self.continuous_query_runs.iter().find(|run| run.database == database && run.name == name)
-    }
-
     pub fn has_admin(&self) -> bool {
         self.users.iter().any(|user| user.admin)
     }

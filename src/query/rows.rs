@@ -22,11 +22,6 @@ pub(crate) struct RowBatch {
 }
 
 impl RowBatch {
-    /// Returns the size in bytes, for memory accounting.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.times.len() as u64 * 8 + self.columns.iter().map(column_bytes).sum::<u64>()
-    }
-
     /// Retains only the given range of rows.
     pub(crate) fn slice(&mut self, rows: Range<usize>) {
         if rows == (0..self.times.len()) {

@@ -68,10 +68,6 @@ impl Drop for QueryGuard {
 }
 
 impl QueryGuard {
-    pub(crate) fn id(&self) -> u64 {
-        self.id
-    }
-
     /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
     /// it cannot be listed earlier.
     pub(crate) fn set_text(&self, text: String) {
@@ -172,7 +168,7 @@ mod tests {
         first.set_text("SELECT 1".to_owned());
         let other = Control::new(Limits::default());
         let second = tracker.begin("db", other, 20, AdmissionClass::Normal).unwrap();
-        assert_eq!((first.id(), second.id()), (2, 5));
+        assert_eq!((first.id, second.id), (2, 5));
         let listed = &tracker.list(15)[0];
         assert_eq!((listed.text.as_str(), listed.duration_ns), ("SELECT 1", 5));
         assert_eq!(tracker.kill(2), KillOutcome::Killed);

@@ -334,11 +334,6 @@ impl Gauges {
     }
 
     #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    #[inline]
     pub fn add(&self, core: usize, amount: i64) {
         self.0[core].fetch_add(amount as u64, Ordering::Relaxed);
     }

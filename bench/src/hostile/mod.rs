@@ -35,7 +35,7 @@ pub struct Options {
     target: Target,
     /// The workload to write.
     #[command(flatten)]
-    shape: Workload,
+    workload: Workload,
     /// Lines per batch.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
@@ -80,7 +80,7 @@ struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     fn new(options: &'a Options) -> Self {
-        let shape = &options.shape;
+        let shape = &options.workload;
         let bodies = workload::generate(shape, options.batch).into_iter().map(ShiftableBody::new).collect();
         let pass_ns = i64::from(shape.steps) * i64::from(shape.interval) * 1_000_000_000;
         Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
@@ -201,7 +201,10 @@ pub fn run(options: &Options) -> Result<(), String> {
 
     let mut report = Report::default();
     report.text("server", &options.target.name);
-    report.text("load", format!("{:?} {}, {} lines", options.shape.kind, options.shape.hosts, options.batch));
+    report.text(
+        "load",
+        format!("{:?} {}, {} lines", options.workload.kind, options.workload.hosts, options.batch),
+    );
     report.count("queries", queries.len() as u64 * u64::from(options.rounds));
     report.number("seconds_of_queries", seconds);
     let ms = |took: &Histogram<u64>, quantile| took.value_at_quantile(quantile) as f64 / 1e3;

@@ -5,7 +5,7 @@
 //! files of one level become one file of the next, so a value is rewritten about once each time the shard
 //! grows by a factor of [`FAN_IN`]. A cold shard is compacted into a single file.
 //!
-//! Every plan reduces [`remaining_work`], which guarantees termination. A property test checks this.
+//! Every plan reduces `remaining_work`, which guarantees termination. A property test checks this.
 
 use crate::limits::COMPACTION_FILES_MAX;
 
@@ -35,7 +35,7 @@ pub(crate) struct FileSummary {
 }
 
 /// A compaction may always use this many files, regardless of memory. With fewer, a plan might not reduce
-/// [`remaining_work`].
+/// `remaining_work`.
 pub(crate) const FILES_MIN: usize = 3;
 
 /// The planner's input for the shard as a whole.
@@ -70,6 +70,7 @@ pub(crate) fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
 
 /// Returns the quantity that every plan reduces: the number of files, plus the number of files below
 /// [`LEVEL_FULL`], plus the tombstones of each file.
+#[cfg(test)]
 pub(crate) fn remaining_work(files: &[FileSummary]) -> usize {
     let uncompacted = files.iter().filter(|file| file.level < LEVEL_FULL).count();
     files.len() + uncompacted + files.iter().map(|file| file.tombstones).sum::<usize>()

@@ -142,15 +142,6 @@ impl Tombstone {
         Ok(Self { predicate, files, matcher, escaped })
     }
 
-    /// Returns a copy that no longer masks the `removed` files, or `None` if no files would remain.
-    pub(crate) fn without_files(&self, removed: &[u64]) -> Result<Option<Self>> {
-        let files: Vec<u64> = self.files.iter().copied().filter(|file| !removed.contains(file)).collect();
-        if files.is_empty() {
-            return Ok(None);
-        }
-        Self::new(self.predicate.clone(), files).map(Some)
-    }
-
     pub(crate) fn masks_file(&self, file: u64) -> bool {
         self.files.binary_search(&file).is_ok()
     }
@@ -228,10 +219,5 @@ mod tests {
             [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)) }]
         );
         assert_eq!(masks(&tombstones, 6, &hit).count() + masks(&tombstones, 7, &other).count(), 0);
-        assert_eq!(
-            tombstones[0].without_files(&[3]).expect("invalid predicate").expect("no files remain").files,
-            [7]
-        );
-        assert!(tombstones[0].without_files(&[3, 7]).expect("invalid predicate").is_none());
     }
 }

@@ -142,10 +142,6 @@ impl ActiveIndex {
         self.entries.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
@@ -342,10 +338,6 @@ impl ActiveIndex {
     pub(crate) fn clear_seen(&mut self) {
         self.series_seen.fill(0);
         self.shapes_seen.fill(0);
-    }
-
-    pub(crate) fn shape(&self, position: ShapePosition) -> &Rc<Shape> {
-        &self.shapes[position as usize]
     }
 
     pub(crate) fn shapes(&self) -> &[Rc<Shape>] {

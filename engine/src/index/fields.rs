@@ -94,6 +94,7 @@ impl FieldTypes {
     }
 
     /// Returns the approximate memory usage in bytes.
+    #[cfg(test)]
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -239,12 +240,6 @@ impl FieldTypes {
         self.removal_count += 1;
         if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {
             self.bytes -= measurement_bytes(measurement, &fields).min(self.bytes);
-        }
-    }
-
-    pub(crate) fn remove_group(&mut self, group: ShardGroupId) {
-        for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
-            self.bytes -= measurement_bytes(&measurement, &fields).min(self.bytes);
         }
     }
 }
@@ -399,7 +394,5 @@ mod tests {
         assert_eq!(types.check(GROUP, &integer).rows, 0);
         types.insert(GROUP, &types.unknown(GROUP, &integer).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
-        types.remove_group(GROUP);
-        assert!(!types.contains_group(GROUP) && types.bytes() == 0);
     }
 }

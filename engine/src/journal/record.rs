@@ -69,10 +69,6 @@ impl Record {
         self.buffer.len() - RECORD_HEADER_BYTES
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.body_len() == 0
-    }
-
     pub fn body(&self) -> &[u8] {
         &self.buffer.as_slice()[RECORD_HEADER_BYTES..]
     }

@@ -137,10 +137,6 @@ impl ColumnData {
             Self::String(values) => values.len(),
         }
     }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }
 
 /// A nullable column. `present` is `None` when every row has a value.

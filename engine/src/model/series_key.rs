@@ -39,17 +39,12 @@ pub(crate) fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_,
     tags.map(move |(name, value)| (unescaped(name), unescaped(value)))
 }
 
-/// Iterates over the tag names and values of a canonical key without unescaping them.
-pub(crate) fn tags_escaped(key: &[u8]) -> TagsEscaped<'_> {
-    TagsEscaped::new(key, measurement_escaped(key).len())
-}
-
 /// Returns the unescaped value of a tag, or `None` if the series does not have it.
 pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
     tags(key).find(|(tag, _)| tag.as_ref() == name).map(|(_, value)| value)
 }
 
-/// The iterator returned by [`tags_escaped`].
+/// Iterates over the tag names and values of a canonical key without unescaping them.
 pub(crate) struct TagsEscaped<'a> {
     rest: &'a [u8],
     /// Whether the tags contain no backslash.

@@ -45,6 +45,7 @@ pub struct Window {
 
 impl Window {
     /// Returns the start of the window that contains `timestamp`, saturating at `i64::MIN`.
+    #[cfg(test)]
     pub(crate) fn start_of(&self, timestamp: i64) -> i64 {
         let shifted = timestamp as i128 - self.offset as i128;
         let start = shifted.div_euclid(self.every as i128) * self.every as i128 + self.offset as i128;

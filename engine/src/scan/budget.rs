@@ -56,6 +56,7 @@ impl Budget {
         Ok(())
     }
 
+    #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
         self.used.get()
     }

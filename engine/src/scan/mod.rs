@@ -288,6 +288,7 @@ impl<D: Disk> Scan<D> {
     }
 
     /// Returns the bytes currently reserved.
+    #[cfg(test)]
     pub(crate) fn used_bytes(&self) -> u64 {
         self.budget.used()
     }

@@ -2,7 +2,7 @@
 //!
 //! Timestamps ascend, so the rows of a window form one run, whose end is found by galloping search. No
 //! division is needed when a window directly follows the previous one. Window starts below `i64::MIN` are
-//! clamped to it (see [`Window::start_of`]), and the arithmetic never overflows.
+//! clamped to it, and the arithmetic never overflows.
 
 use std::ops::Range;
 

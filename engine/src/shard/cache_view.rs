@@ -97,11 +97,6 @@ impl CacheView {
         read(self.index.borrow().key(position))
     }
 
-    /// Looks up an active series by key.
-    pub(crate) fn find(&self, key: &[u8]) -> Option<SeriesPosition> {
-        self.index.borrow().find(series_key::hash(key), key)
-    }
-
     /// Returns the number of cached rows of a series, including duplicates.
     pub(crate) fn row_count(&self, position: SeriesPosition) -> usize {
         let sealed = self.sealed.as_ref().map_or(0, |cache| cache.borrow().row_count(position));

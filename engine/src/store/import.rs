@@ -94,11 +94,6 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    pub(crate) async fn remove_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
-        let shard = self.shard_for_files(shard)?;
-        self.0.disk.remove_file(&shard.incoming_path(name)).await
-    }
-
     /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has
     /// an identical file.
     pub async fn import_as_oldest(&self, shard: ShardRef, name: u64) -> Result<()> {

@@ -90,6 +90,7 @@ pub struct GroupChunks {
 }
 
 impl BlockShape {
+    #[cfg(test)]
     pub(crate) fn columns(&self) -> impl Iterator<Item = &ColumnShape> {
         self.groups.iter().flatten()
     }

@@ -15,7 +15,7 @@
 //! writer.begin_series(b"cpu,host=a")?;                   // canonical keys, strictly ascending
 //! let usage = writer.field(b"usage", FieldType::Float);  // one ID for all series of the measurement
 //! writer.write_rows(&times, &[(usage, &column)]).await?; // any number of rows, strictly ascending times
-//! writer.copy_block(&reader, &block).await?;             // or copy a block from another file
+//! writer.copy_block_bytes(&reader, &block, data).await?; // or copy a block from another file
 //! let meta = writer.finish(version_min, version_max).await?; // syncs and renames; None if empty
 //! ```
 //!

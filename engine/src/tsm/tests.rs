@@ -541,7 +541,8 @@ fn copied_blocks_have_their_field_ids_remapped() {
         while let Some(series) = cursor.next().await.expect("failed to read the file") {
             writer.begin_series(&series.key).expect("failed to begin a series");
             for block in &series.blocks {
-                writer.copy_block(&reader, block).await.expect("failed to copy a block");
+                let data = reader.read_block_bytes(block).await.expect("failed to read a block");
+                writer.copy_block_bytes(&reader, block, data).await.expect("failed to copy a block");
             }
         }
         writer.finish((0, 0), (0, 0)).await.expect("failed to finish the file");

@@ -277,13 +277,7 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Copies a block from another file to the current series. The block is verified but not decoded.
-    pub(crate) async fn copy_block(&mut self, source: &TsmReader<D>, block: &BlockEntry) -> Result<()> {
-        let data = source.read_block_bytes(block).await?;
-        self.copy_block_bytes(source, block, data).await
-    }
-
-    /// Copies a block like [`Self::copy_block`], using data from [`TsmReader::read_block_bytes`] or
+    /// Copies a block from another file to the current series without decoding it. `data` comes from
     /// [`TsmReader::read_run_bytes`].
     pub(crate) async fn copy_block_bytes(
         &mut self,
@@ -487,16 +481,6 @@ impl<D: Disk> TsmWriter<D> {
     pub(crate) async fn abandon(self) -> Result<()> {
         self.file.close().await?;
         ignore_failed_removal(self.disk.remove_file(&temporary_path(&self.path)).await)
-    }
-
-    /// Returns the current file size, including buffered bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.offset()
-    }
-
-    /// Returns the number of series with rows written so far.
-    pub(crate) fn series_count(&self) -> u32 {
-        self.meta.series
     }
 
     /// Returns the memory used by the tag postings, the top level and the write buffer.

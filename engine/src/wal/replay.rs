@@ -11,7 +11,6 @@ use super::{Entry, Wal, WalOptions, dir};
 use crate::disk::{Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{JournalOptions, Progress, Replay, ReplayReport};
-use crate::model::ShardId;
 
 /// A WAL reader.
 pub struct WalReplay<D: Disk> {
@@ -19,7 +18,6 @@ pub struct WalReplay<D: Disk> {
     dir: String,
     options: WalOptions,
     watermarks: Watermarks,
-    entries: u64,
 }
 
 /// The entries of one record.
@@ -34,7 +32,7 @@ impl<D: Disk> WalReplay<D> {
     pub async fn open(disk: D, wal_id: u64, options: WalOptions) -> Result<Self> {
         let directory = dir(wal_id);
         let journal = Replay::open(disk, &directory, options.journal).await?;
-        Ok(Self { journal, dir: directory, options, watermarks: Watermarks::default(), entries: 0 })
+        Ok(Self { journal, dir: directory, options, watermarks: Watermarks::default() })
     }
 
     /// Restricts replay to the segments that contain `sequences`. Must be called before [`WalReplay::next`].
@@ -43,7 +41,7 @@ impl<D: Disk> WalReplay<D> {
     }
 
     /// Returns the next group, or `None` at the end. Its entries are retained until
-    /// [`WalReplay::mark_snapshotted`] or [`Wal::mark_snapshotted`] covers them.
+    /// [`Wal::mark_snapshotted`] covers them.
     pub async fn next(&mut self) -> Result<Option<ReplayedGroup<'_>>> {
         let Some(record) = self.journal.next().await? else {
             return Ok(None);
@@ -59,22 +57,11 @@ impl<D: Disk> WalReplay<D> {
         for entry in &entries {
             self.watermarks.record(entry.shard(), record.segment.epoch, record.sequence);
         }
-        self.entries += entries.len() as u64;
         Ok(Some(ReplayedGroup { sequence: record.sequence, entries }))
-    }
-
-    /// Like [`Wal::mark_snapshotted`], for use during replay.
-    pub(crate) fn mark_snapshotted(&mut self, shard: ShardId, through: u64) {
-        self.watermarks.mark_snapshotted(shard, through);
     }
 
     pub(crate) fn progress(&self) -> Progress {
         self.journal.progress()
-    }
-
-    /// Returns the number of entries replayed so far.
-    pub(crate) fn entries(&self) -> u64 {
-        self.entries
     }
 
     /// Returns the corruption and torn tail found so far. Complete once [`WalReplay::next`] has returned

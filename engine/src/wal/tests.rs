@@ -33,7 +33,6 @@ async fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Vec<(u64, ShardId, Vec<u8
         }
     }
     assert_eq!(replay.report().corruptions, []);
-    assert_eq!(replay.entries(), found.len() as u64);
     let (wal, _) = replay.finish(0).await?;
     Ok((wal, found))
 }

@@ -95,11 +95,6 @@ impl RequestBody {
         Cancellation::new(&self.connection)
     }
 
-    /// Returns whether there is nothing to read.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
-    }
-
     /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else one
     /// step.
     pub fn initial_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {

@@ -39,26 +39,6 @@ pub fn response_length(body: &ResponseBody) -> Option<u64> {
     }
 }
 
-/// The sending half of [`ResponseBody::channel`].
-pub(crate) struct ChunkSender(flume::Sender<io::Result<Bytes>>);
-
-impl ChunkSender {
-    /// Sends a chunk, waiting if the peer is slow. Returns `false` if the connection is closed.
-    pub(crate) async fn send(&self, chunk: Bytes) -> bool {
-        self.0.send_async(Ok(chunk)).await.is_ok()
-    }
-
-    /// Aborts the response by closing the connection, so that the peer cannot mistake it for complete.
-    pub(crate) async fn fail(&self, reason: &str) {
-        let _ = self.0.send_async(Err(io::Error::other(reason.to_owned()))).await;
-    }
-
-    /// Returns whether the connection is closed.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.0.is_disconnected()
-    }
-}
-
 impl ResponseBody {
     pub fn empty() -> Self {
         Self { kind: Kind::Full(None), active: None }
@@ -72,16 +52,6 @@ impl ResponseBody {
     /// Creates a streamed body. An error from the stream closes the connection.
     pub fn chunks(chunks: impl Stream<Item = io::Result<Bytes>> + 'static) -> Self {
         Self { kind: Kind::Chunks(Box::pin(chunks)), active: None }
-    }
-
-    /// Creates a streamed body and the sender that feeds it. At most two chunks are buffered.
-    pub(crate) fn channel() -> (ChunkSender, Self) {
-        let (sender, receiver) = flume::bounded(2);
-        (ChunkSender(sender), Self::chunks(receiver.into_stream()))
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        matches!(self.kind, Kind::Full(None))
     }
 
     /// Compresses the body with gzip. An empty body stays empty.

@@ -44,10 +44,6 @@ impl RequestWindow {
     pub(crate) fn release(&mut self, size: u32) {
         self.used -= self.cost(size);
     }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.used == 0
-    }
 }
 
 /// Flow control window of one response. Both counters are cumulative byte counts modulo 2^32.
@@ -114,10 +110,6 @@ impl SendQueue {
     pub(crate) fn next(&mut self) -> Option<u32> {
         self.urgent.pop_front().or_else(|| self.normal.pop_front())
     }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.urgent.is_empty() && self.normal.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -132,7 +124,7 @@ mod tests {
         assert!(requests.try_reserve(4_000) && requests.try_reserve(4_000) && !requests.try_reserve(4_000));
         requests.release(4_000);
         requests.release(4_000);
-        assert!(requests.is_empty());
+        assert_eq!(requests.used, 0);
     }
 
     #[test]

@@ -44,10 +44,7 @@ impl Datagrams {
         slots.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.lengths.len()
-    }
-
+    #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
         self.lengths.is_empty()
     }

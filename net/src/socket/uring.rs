@@ -292,11 +292,6 @@ impl UdpSocket {
         Self(unsafe { glommio_net::UdpSocket::from_raw_fd(socket.into_raw_fd()) })
     }
 
-    /// Receives one datagram and its sender. Bytes that do not fit in the buffer are lost.
-    pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.0.recv_from(buffer).await.map_err(io_error)
-    }
-
     /// Waits for datagrams and receives one batch.
     pub async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize> {
         // SAFETY: the descriptor stays open as long as this socket, which outlives the borrow.

@@ -160,11 +160,6 @@ impl<D: Disk> Store<D> {
         self.entries >= ENTRIES_MAX || self.journal.live_bytes() > bytes_max
     }
 
-    /// Returns the error that stopped the journal from accepting writes, if any.
-    pub(crate) fn fatal_error(&self) -> Option<Error> {
-        self.journal.write_error()
-    }
-
     pub(crate) async fn close(&self) -> Result<(), Error> {
         self.journal.close().await
     }

@@ -10,7 +10,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, Schema
 
 use super::error::Result;
 
-#[cfg(any(test, feature = "sim"))]
+#[cfg(test)]
 pub(crate) mod memory;
 pub mod merge_schema;
 

@@ -15,9 +15,11 @@
 //! followed by bits, most significant first. Strings are length-prefixed and Snappy-compressed. For floats,
 //! see float.rs.
 
+#[cfg(test)]
+use tidemark_engine::model::Column;
 use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::varint::unzigzag;
-use tidemark_engine::model::{Column, ColumnData, FieldType};
+use tidemark_engine::model::{ColumnData, FieldType};
 
 use super::{ByteReader, Result, checksum, float, simple8b};
 
@@ -135,6 +137,7 @@ impl Decoder {
     }
 
     /// Decodes a block into new timestamp and value columns.
+    #[cfg(test)]
     pub(crate) fn decode(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
         let (mut times, mut values) = (Vec::new(), Column::empty(block.field_type).data);
         self.times(block.times, &mut times)?;

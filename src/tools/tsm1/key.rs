@@ -16,11 +16,6 @@ pub(crate) fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&key[..at], &key[at + SEPARATOR.len()..]))
 }
 
-/// Returns whether the separator occurs more than once, which makes the split ambiguous.
-pub(crate) fn is_ambiguous(key: &[u8]) -> bool {
-    split(key).is_some_and(|(_, field)| separator(field).is_some())
-}
-
 /// Builds a key in `out`, replacing its contents.
 pub(crate) fn join_into(series: &[u8], field: &[u8], out: &mut Vec<u8>) {
     out.clear();
@@ -38,7 +33,6 @@ mod tests {
         let mut key = Vec::new();
         join_into(b"m,t=a#b", b"v#!~#w", &mut key);
         assert_eq!(split(&key), Some((&b"m,t=a#b"[..], &b"v#!~#w"[..])));
-        assert!(is_ambiguous(&key));
         assert_eq!(split(b"m,t=a v"), None);
     }
 }

@@ -66,11 +66,6 @@ impl TsmFile {
         &self.path
     }
 
-    /// Returns the total size of the blocks.
-    pub(crate) fn block_bytes(&self) -> u64 {
-        self.index_at - MAGIC.len() as u64
-    }
-
     /// Returns a cursor over the keys.
     pub(crate) fn keys(&self) -> Keys<'_> {
         Keys {

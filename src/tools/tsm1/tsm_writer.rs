@@ -16,9 +16,6 @@ const BLOCK_VALUES: usize = 1000;
 /// Maximum blocks per key in one file, because the count is a `u16`.
 const BLOCKS_MAX: usize = u16::MAX as usize;
 
-/// Maximum values per key in one file.
-pub(crate) const VALUES_MAX: usize = BLOCKS_MAX * BLOCK_VALUES;
-
 const BUFFER_BYTES: usize = 1 << 20;
 
 pub struct TsmWriter {

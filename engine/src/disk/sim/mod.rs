@@ -271,6 +271,7 @@ impl SimDisk {
     }
 
     /// Truncates a stored file, to simulate corruption.
+    #[cfg(test)]
     pub(crate) fn truncate_file(&self, path: &str, length: usize) {
         self.corrupt(path, |node| {
             node.bytes.truncate(length);

@@ -38,14 +38,6 @@ impl BatchBuilder {
         Self::default()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.row_count == 0
-    }
-
-    pub(crate) fn row_count(&self) -> usize {
-        self.row_count as usize
-    }
-
     /// Returns the size in bytes that the finished batch will have.
     pub(crate) fn byte_len(&self) -> usize {
         self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length

@@ -252,6 +252,7 @@ impl<'a> SeriesTable<'a> {
     /// Advances `key` to the next series' key and returns its hash. `key` must hold the previous key, or be
     /// empty on the first call.
     #[inline]
+    #[cfg(test)]
     pub(crate) fn next(&mut self, key: &mut Vec<u8>) -> Option<u64> {
         let (hash, shared, rest) = self.next_entry()?;
         key.truncate(shared);

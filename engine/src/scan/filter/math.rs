@@ -6,7 +6,9 @@
 use std::borrow::Cow;
 
 use super::operate::{Operand, map2, present_in_both};
-use crate::model::{FieldType, Value};
+#[cfg(test)]
+use crate::model::FieldType;
+use crate::model::Value;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Function {
@@ -66,6 +68,7 @@ impl Function {
         matches!(self, Self::Abs | Self::Floor | Self::Ceil | Self::Round)
     }
 
+    #[cfg(test)]
     pub(crate) fn type_of(self, arguments: &[FieldType]) -> Option<FieldType> {
         use FieldType::*;
         if arguments.iter().any(|argument| matches!(argument, Boolean | String)) {

@@ -19,7 +19,9 @@ use std::borrow::Cow;
 
 use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
-use crate::model::{Bitmap, Column, ColumnData, FieldType, Value};
+#[cfg(test)]
+use crate::model::FieldType;
+use crate::model::{Bitmap, Column, ColumnData, Value};
 
 mod math;
 mod operate;
@@ -112,6 +114,7 @@ impl Program {
 
     /// Returns the expression's type, given the types of [`Program::fields`]. Returns `None` if the result is
     /// absent in every row.
+    #[cfg(test)]
     pub(crate) fn type_of(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
         type_of(&self.root, types, self.division)
     }
@@ -391,6 +394,7 @@ fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
         .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }
 
+#[cfg(test)]
 fn type_of(node: &Node, types: &[Option<FieldType>], division: Division) -> Option<FieldType> {
     match node {
         Node::Field(at) => types.get(*at).copied().flatten(),

@@ -92,10 +92,6 @@ impl PartialTable {
         self.starts.len() * (8 + 20 + 17 * self.calls.len())
     }
 
-    pub(crate) fn windows(&self) -> usize {
-        self.starts.len()
-    }
-
     /// Aggregates rows of one series, which must be in ascending time order.
     pub fn add_rows(&mut self, times: &[i64], columns: &[Column]) {
         let mut runs = runs(self.window, self.range_start, times);

@@ -224,6 +224,7 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Returns a block's verified data without decoding it, for copying to another file.
+    #[cfg(test)]
     pub(crate) async fn read_block_bytes(&self, block: &BlockEntry) -> Result<Vec<u8>> {
         if block.is_inline {
             return Ok(self.chunks(block)?.1);

@@ -231,10 +231,6 @@ struct Backlog {
 }
 
 impl PipeListener {
-    pub(crate) fn connect(&self, seed: u64, faults: Faults) -> Pipe {
-        self.connect_over(seed, faults, None)
-    }
-
     fn connect_over(&self, seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> Pipe {
         let (client, server) = pair_over(seed, faults, links);
         let mut backlog = self.0.borrow_mut();
