@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use http::Response;
 use http::header::{self, HeaderName};
-use tidemark_influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
+use tidemark_influxql::{REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_url};
 use tidemark_net::http1::{ResponseBody, response_length};
 
 use super::parameters::decode;
@@ -103,9 +103,11 @@ fn format_form(parameters: &Parameters, binds_secret: bool) -> String {
 /// Returns a parameter's value, redacted and truncated for logging.
 fn loggable_value(name: &str, value: &str, binds_secret: bool) -> String {
     let mut logged = match name {
-        "p" => REDACTED.to_owned(),
+        _ if is_secret_parameter(name) => REDACTED.to_owned(),
         "params" if binds_secret => REDACTED.to_owned(),
         "q" => redact_passwords(value),
+        // A client may have written `?` in place of `&`.
+        _ if value.contains('?') => redact_url(value),
         _ => value.to_owned(),
     };
     truncate(&mut logged);

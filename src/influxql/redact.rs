@@ -35,10 +35,17 @@ pub fn redact_passwords(text: &str) -> String {
     redact_ranges(text, secrets)
 }
 
-/// Returns the URL with [`REDACTED`] in place of its password and of its `p` parameter. The URL may be
+/// Returns the URL with [`REDACTED`] in place of its password and of its secret parameters. The URL may be
 /// invalid.
 pub fn redact_url(url: &str) -> String {
     redact_ranges(url, url_secrets(url, 0..url.len()))
+}
+
+/// Returns whether a URL parameter holds a secret. The server reads only `p`, but clients guess other names.
+pub fn is_secret_parameter(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    matches!(name.as_str(), "p" | "pw" | "pwd" | "pass")
+        || ["passw", "pasw", "secret", "token"].iter().any(|part| name.contains(part))
 }
 
 /// Returns whether the text may have a clause that takes a secret, as a literal or as a bound parameter.
@@ -84,8 +91,8 @@ fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     if let Some((before, query)) = rest.split_once('?') {
         let mut at = start + before.len() + 1;
         for parameter in query.split('&') {
-            if parameter.starts_with("p=") {
-                secrets.push(at + "p=".len()..at + parameter.len());
+            if let Some((name, _)) = parameter.split_once('=').filter(|(name, _)| is_secret_parameter(name)) {
+                secrets.push(at + name.len() + 1..at + parameter.len());
             }
             at += parameter.len() + 1;
         }
@@ -128,8 +135,12 @@ fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the quoted values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are
-/// passwords even if the keyword `PASSWORD` is misspelled or missing.
+/// Words of a statement that sets a password, including common mistakes, which are safe to show.
+const USER_STATEMENT_WORDS: [&str; 9] =
+    ["with", "for", "=", "all", "privileges", "identified", "by", "passwd", "pasword"];
+
+/// Finds the values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are passwords
+/// even if the keyword `PASSWORD` is misspelled or missing. An unquoted one extends to the end of the text.
 fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
     for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
@@ -142,12 +153,17 @@ fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
             _ => false,
         };
         if sets_password {
-            let mut follows_for = false;
+            // After the keyword, `user_passwords` finds unquoted passwords.
+            let (mut follows_for, mut follows_keyword) = (false, false);
             for Span { range, kind } in rest {
+                let word = &lower[range.clone()];
+                follows_keyword |= word == "password";
                 if *kind == SpanKind::String || (*kind == SpanKind::QuotedName && !follows_for) {
                     secrets.push(range.clone());
+                } else if !follows_keyword && !follows_for && !USER_STATEMENT_WORDS.contains(&word) {
+                    secrets.push(range.start..lower.len());
                 }
-                follows_for = &lower[range.clone()] == "for";
+                follows_for = word == "for";
             }
         }
     }
@@ -253,6 +269,10 @@ mod tests {
             ("SET PASSWORD FOR a ", "'x'", ""),
             ("SET PASSWORD FOR \"a;b\" = ", "'x'", "; SHOW USERS"),
             ("SET PASSWORD = ", "'x'", ""),
+            ("create user a with pasword ", "x;y z", ""),
+            ("create user a with ", "pssword x", ""),
+            ("create user a ", "x", ""),
+            ("set passwd for a = ", "x", ""),
             ("CREATE USER a WITH PASWORD ", "'x'", " WITH ALL PRIVILEGES"),
             ("create user \"a\" identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
             ("SHOW USERS; SET PASSWD FOR a = ", "'x'", ""),
@@ -282,6 +302,7 @@ mod tests {
             ("me:x://y@h:1", "me:[REDACTED]@h:1"),
             ("https://token@h", "https://[REDACTED]@h"),
             ("http://h:1/?p=x&rp=y", "http://h:1/?p=[REDACTED]&rp=y"),
+            ("http://h:1/?Password=x", "http://h:1/?Password=[REDACTED]"),
             ("udp://[::1]:1", "udp://[::1]:1"),
             ("my host", "my host"),
         ] {

@@ -114,3 +114,16 @@ fn the_access_log_hides_the_secrets_of_a_referer() {
         assert!(line().is_some_and(|line| line.contains(&format!("\"{expected}\""))), "{:?}", line());
     }
 }
+
+#[test]
+fn the_access_log_hides_misplaced_passwords() {
+    let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
+    let cases = ["password=hunter2", "P=hunter2", "db=d?p=hunter2", "q=create+user+a+with+pasword+hunter2"];
+    for (at, parameter) in cases.into_iter().enumerate() {
+        let mut stream = TcpStream::connect(node.client().address).expect("failed to connect");
+        write!(stream, "GET /query?case={at}&{parameter} HTTP/1.0\r\n\r\n")
+            .expect("failed to write to the socket");
+        wait_until("the request is logged", || node.log().contains(&format!("?case={at}&")));
+    }
+    assert!(!node.log().contains("hunter2"), "{}", node.log());
+}
