@@ -78,6 +78,7 @@ impl Translation {
     fn scan(&mut self, command: &Command, arguments: &[String], also_false: &[&str]) -> Result<(), Stop> {
         let takes_positionals = command.has_subcommands() || command.get_positionals().next().is_some();
         let mut rest = arguments.iter().enumerate();
+        let mut last_flag = "";
         while let Some((index, argument)) = rest.next() {
             if argument == "--" {
                 self.positionals.extend_from_slice(&arguments[index + 1..]);
@@ -90,9 +91,8 @@ impl Translation {
                 self.positionals.push(argument.clone());
                 continue;
             };
-            // This happens if the preceding flag lacks its value, as in `-username -password -secret`.
-            let follows_password =
-                arguments[..index].last().and_then(|last| after_password_flag(last)).is_some_and(is_bare);
+            // This may be the second word of an unquoted password, as in `-password two -words`.
+            let follows_password = last_flag == "password";
             let quote = |text| if follows_password { REDACTED } else { redact(text) };
             if flag.starts_with(['-', '=']) {
                 return Err(Stop::Invalid(format!("bad flag syntax: {}", quote(argument))));
@@ -107,9 +107,12 @@ impl Translation {
                     _ => Stop::Invalid(format!("flag provided but not defined: {flag}")),
                 });
             };
+            last_flag = name;
             let long = format!("--{}", definition.get_long().unwrap_or(name));
             if definition.get_action().takes_values() {
-                let value = value.or_else(|| rest.next().map(|(_, next)| next.as_str()));
+                // In `-db -password=secret`, the value is missing. Later messages would quote the password.
+                let is_value = |next: &&str| name == "password" || !is_password_flag(next);
+                let value = value.or_else(|| rest.next().map(|(_, next)| next.as_str()).filter(is_value));
                 let value = value.ok_or_else(|| Stop::Invalid(format!("flag needs an argument: -{name}")))?;
                 self.flags.push(format!("{long}={value}"));
                 continue;
@@ -163,7 +166,8 @@ fn describe(error: &clap::Error) -> Stop {
 /// Reports surplus arguments. If the command line has a password flag, any of them may be a part of its
 /// value, as in `-password two words`.
 fn unexpected(surplus: &[String], arguments: &[String]) -> Stop {
-    if arguments.iter().any(|argument| after_password_flag(argument).is_some()) {
+    let has_password_flag = arguments.iter().any(|argument| after_password_flag(argument).is_some());
+    if has_password_flag || may_set_password(&surplus.join(" ")) {
         return Stop::Unexpected(REDACTED.to_owned());
     }
     Stop::Unexpected(surplus.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
@@ -176,16 +180,27 @@ fn after_password_flag(argument: &str) -> Option<&str> {
     name.eq_ignore_ascii_case("password").then_some(rest)
 }
 
-/// Returns whether the text after a flag's name contains no value.
-fn is_bare(rest: &str) -> bool {
-    matches!(rest, "" | "=")
+/// Returns whether the argument is `-password` or `-password=value`.
+fn is_password_flag(argument: &str) -> bool {
+    after_password_flag(argument).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
 }
 
-/// Returns `text`, or a placeholder if it looks like `-password=secret` or `user:secret@host`.
+/// Returns whether the text may be a statement or a shell command with a password, even a mistyped one.
+fn may_set_password(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    let is_hint = |word: &str| matches!(word, "user" | "auth" | "set") || word.starts_with("pas");
+    text.contains(char::is_whitespace) && (text.contains('\'') || text.split_whitespace().any(is_hint))
+}
+
+/// Returns `text`, or a placeholder if it looks like `-password=secret`, `-psecret`, `user:secret@host` or a
+/// statement with a password.
 pub(crate) fn redact(text: &str) -> &str {
     let has_credentials = text.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
-    let has_password = after_password_flag(text).is_some_and(|rest| !is_bare(rest));
-    if has_credentials || has_password { REDACTED } else { text }
+    let has_password = match after_password_flag(text) {
+        Some(rest) => !matches!(rest, "" | "="),
+        None => strip_dashes(text).is_some_and(|flag| flag.starts_with('p') && flag != "p"),
+    };
+    if has_credentials || has_password || may_set_password(text) { REDACTED } else { text }
 }
 
 /// Splits a test's command line at spaces.

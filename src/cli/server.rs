@@ -111,7 +111,8 @@ pub struct ConfigArgs {
 #[derive(Debug, PartialEq, Args)]
 pub struct BackupArgs {
     /// Where to write the backup. It may hold an earlier backup of the same server, and unrelated files.
-    /// `DIRECTORY/data` may be a symbolic link.
+    /// `DIRECTORY/data` may be a symbolic link. A rerun deletes from the backup whatever the server has
+    /// dropped, and fails if its filters exclude a part of the earlier backup.
     #[arg(value_name = "DIRECTORY", value_parser = path)]
     pub dir: PathBuf,
     /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. Default:
@@ -128,8 +129,8 @@ pub struct BackupArgs {
     /// Include only shard groups that begin before this RFC 3339 time.
     #[arg(long, value_name = "TIME", default_value = "")]
     pub end: String,
-    /// Write the format that `influxd restore -portable` reads. The directory must be new, or hold backups in
-    /// that format.
+    /// Write the format that `influxd restore -portable` reads. Each run adds a full backup to the directory
+    /// and keeps the files that are already there.
     #[arg(long)]
     pub portable: bool,
     /// Limit the download to this many bytes per second, for example `50m`.
@@ -225,9 +226,9 @@ pub struct ImportArgs {
     /// Import only databases, retention policies and users. The points can be imported later.
     #[arg(long, alias = "catalogue")]
     pub meta_only: bool,
-    /// With `-host`: start continuous queries, subscriptions and retention enforcement, which are paused
-    /// until then. Use the same work directory as before, because it records which retention policies may be
-    /// changed.
+    /// With `-host`: complete the migration. Create the continuous queries and subscriptions, and set the
+    /// durations of the imported retention policies, so that old data starts to expire. Earlier runs skip
+    /// these steps. Use the same `-work` directory as in those runs: it lists the policies that they created.
     #[arg(long)]
     pub finish: bool,
     /// Work directory for temporary files and progress. It must be new, empty, or the work directory of an
@@ -447,6 +448,8 @@ mod tests {
         check("inspect dump", "inspect: missing argument FILE");
         check("inspect a verify", "inspect: unexpected argument: verify");
         check("backup dir -password two words", "backup: unexpected argument: [REDACTED]");
+        check("backup -rate -password=secret dir", "backup: flag needs an argument: -rate");
+        check("backup -db -password secret", "backup: flag needs an argument: -db");
         check("-password=secret", "run: flag provided but not defined: -password");
     }
 }

@@ -181,7 +181,7 @@ mod tests {
     fn errors_match_those_of_go() {
         let flag = |text: &str| Err(Error::Flag(text.to_owned()));
         assert_eq!(parse("-nope"), flag("flag provided but not defined: -nope"));
-        assert_eq!(parse("-password x --nope=1"), flag("flag provided but not defined: -nope"));
+        assert_eq!(parse("-password x -ssl --nope=1"), flag("flag provided but not defined: -nope"));
         assert_eq!(parse("-host"), flag("flag needs an argument: -host"));
         assert_eq!(parse("-port x"), flag("invalid value \"x\" for flag -port: parse error"));
         assert_eq!(parse("-port x -h"), parse("-port x"));
@@ -208,11 +208,18 @@ mod tests {
             "-type -password=hunter2",
             "---password=hunter2",
             "-passwordhunter2",
+            "-phunter2",
+            "-password ab -hunter2",
+            "-password=ab -hunter2",
+            "-format -password=hunter2",
+            "-execute create user a with password hunter2",
             "-pasword=hunter2",
             "http://me:hunter2@localhost",
         ] {
             let error = format!("{:?}", parse(line).unwrap_err());
             assert!(!error.contains("hunter2"), "{line}: {error}");
         }
+        let statement = "create user a with password 'hunter2'".to_owned();
+        assert_eq!(super::parse(&[statement]), Err(Error::Arguments("[REDACTED]".to_owned())));
     }
 }
