@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use super::output_file::OutputKind;
+use super::output_file::{OutputKind, read_head};
 
 /// Linux follows at most this many symbolic links in one path.
 const LINKS_MAX: usize = 40;
@@ -40,7 +40,7 @@ impl ExportFile {
         let in_place = || OutputKind::Export.create(path).map(|file| Self::InPlace(Box::new(file)));
         let Some(target) = regular_file(path)? else { return in_place() };
         let previous = match target.exists() {
-            true => Some(OutputKind::Export.append(&target)?.metadata()?),
+            true => Some(OutputKind::Export.append(&target)?.file.metadata()?),
             false => None,
         };
         let name = format!("tidemark-export-{:016x}.partial", RandomState::new().hash_one(0));
@@ -61,6 +61,7 @@ impl ExportFile {
     pub fn commit(mut self) -> io::Result<()> {
         self.flush()?;
         let Self::Staged(staged) = &mut self else { return Ok(()) };
+        staged.mark()?;
         staged.file.sync_all()?;
         // Another program may have created the target during the export.
         OutputKind::Export.check(&staged.target)?;
@@ -107,12 +108,19 @@ impl Write for ExportFile {
 }
 
 impl Staged {
+    /// Marks the file as an export, so that the next export may replace it.
+    fn mark(&mut self) -> io::Result<()> {
+        self.file.rewind()?;
+        OutputKind::Export.mark(&self.file, &read_head(&self.file)?);
+        Ok(())
+    }
+
     /// Overwrites the target in place. If that fails, the temporary file is retained, because it is the only
     /// remaining export.
     fn copy_to_target(&mut self) -> io::Result<()> {
         self.file.rewind()?;
         let mut target = OutputKind::Export.create(&self.target)?;
-        let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.sync_all());
+        let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.file.sync_all());
         self.keep_on_drop = copied.is_err();
         copied.map_err(|error| io::Error::other(format!("{error}; the export is in {}", self.path.display())))
     }

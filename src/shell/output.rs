@@ -1,15 +1,14 @@
 //! Sends results to standard output, to a file (`\o`), or to a pager if they do not fit on the screen.
 
-use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use super::output_file::OutputKind;
+use super::output_file::{OutputFile, OutputKind};
 
 /// The destination of query results.
 pub(crate) struct Output {
-    file: Option<BufWriter<File>>,
+    file: Option<BufWriter<OutputFile>>,
     pub is_terminal: bool,
     /// True if long results use a pager. Applies only to terminals.
     pub pager: bool,

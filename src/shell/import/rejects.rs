@@ -1,15 +1,14 @@
 //! The `-rejects` file. Each rejected line follows a comment with the reason, so the file can be fixed and
 //! imported again.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use crate::connection::WriteTarget;
-use crate::output_file::OutputKind;
+use crate::output_file::{OutputFile, OutputKind};
 
 pub(crate) struct Rejects {
-    file: BufWriter<File>,
+    file: BufWriter<OutputFile>,
     /// The database and retention policy of the last line written.
     context: Option<(String, String)>,
 }
