@@ -304,7 +304,7 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
 #[test]
 fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let mut node = node_with_point();
-    let directory = node.data().join("data/backup");
+    let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
     // Release 7031218 accepted the data directory itself as the destination.
     fs::copy(directory.join("catalogue"), node.data().join("data/catalogue"))
@@ -361,7 +361,7 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     let node = node_with_point();
     let path = node.data().join("rejects");
     let content =
-        b"# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# reason\nm v=2 2\nm,t=\xff v=3 3\n";
+        b"# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# unable to parse x\nm v=2 2\nm,t=\xff v=3 3\n";
     fs::write(&path, content).expect("failed to write the file");
     assert_eq!(import(&node, &path, &["-rejects", text(&path)]).status, 1);
     assert_eq!(fs::read(&path).expect("failed to read the file"), content);
@@ -399,7 +399,7 @@ fn an_export_does_not_replace_a_hand_written_import_file() {
 }
 
 #[test]
-fn a_redirection_replaces_any_file_that_may_hold_results() {
+fn a_redirection_replaces_only_results() {
     let node = node_with_point();
     let path = node.data().join("out.csv");
     let check = |content: &[u8], is_replaced: bool| {
@@ -410,8 +410,12 @@ fn a_redirection_replaces_any_file_that_may_hold_results() {
         assert_eq!(fs::read(&path).expect("failed to read the file") != content, is_replaced, "{content:?}");
     };
     check(b"name,time,v\nm,1,1\n", true);
-    check(format!("s\n{}", "€".repeat(2000)).as_bytes(), true);
-    check(b"s\na\0b\n", true);
+    check(b"name,name\ndatabases,old\n", true);
+    check(b"[meta]\ndir = \"meta\"\n", false);
+    check(b"name: app\nversion: 1\n", false);
+    check(b"name,email\na,b\n", false);
+    check(b"\\o out.csv\nSHOW DATABASES\n", false);
+    check(b"1234\n", false);
     check(b"# DDL\nCREATE DATABASE d\n", false);
     check(b"#!/bin/sh\n", false);
     check(b"\x1f\x8b\x08", false);
@@ -481,4 +485,91 @@ fn an_export_of_corrupt_data_keeps_the_previous_one() {
     assert!(failure(&run_script(&directory, &format!("{export} export"))).contains(".partial"));
     assert_eq!(fs::read(directory.join("export")).expect("failed to read the file"), previous);
     assert_eq!(tree(&directory).len(), 2);
+}
+
+#[test]
+fn a_redirection_replaces_results_in_every_format_without_the_attribute() {
+    let node = node_with_point();
+    for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson"] {
+        for query in ["SELECT * FROM m", "SHOW DATABASES"] {
+            let path = node.data().join(format);
+            let run = |script: &str| shell(&node, &["-database", "d", "-format", format, "-execute", script]);
+            let results = run(query).out;
+            assert!(!results.is_empty(), "{format}");
+            fs::write(&path, results).expect("failed to write the file");
+            assert_eq!(run(&format!("\\o {}\n{query}", text(&path))).err, "", "{format}: {query}");
+            fs::remove_file(&path).expect("failed to remove the file");
+        }
+    }
+}
+
+#[test]
+fn hand_written_files_with_the_headings_of_output_are_kept() {
+    let node = node_with_point();
+    let [path, lines] = ["by-hand", "lines"].map(|name| node.data().join(name));
+    fs::write(&lines, "m v=2 2\n").expect("failed to write the file");
+    for content in [
+        "# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:autogen\n# my data\nm v=5 5\n",
+        "# DDL\nCREATE DATABASE a\nCREATE DATABASE b\n",
+        "# DDL\nCREATE DATABASE a\n# DML\n",
+    ] {
+        fs::write(&path, content).expect("failed to write the file");
+        assert_eq!(shell(&node, &["-export", "-path", text(&path)]).status, 1);
+        assert_eq!(import(&node, &lines, &["-database", "d", "-rejects", text(&path)]).status, 1);
+        assert_eq!(fs::read_to_string(&path).expect("failed to read the file"), content);
+    }
+}
+
+#[test]
+fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
+    let node = node_with_point();
+    node.client().query("", "CREATE DATABASE e; CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
+    let directory = node.data().join("backup");
+    printed(&backup(&node, &[], &directory));
+    let before = tree(&directory);
+    for (flags, expected) in [
+        ("-db typo", "database not found"),
+        ("-db d -rp typo", "retention policy not found"),
+        ("-start 2030-01-01T00:00:00Z -end 2020-01-01T00:00:00Z", "time range is empty"),
+        ("-db e", "filters exclude"),
+        ("-rp r", "filters exclude"),
+        ("-start 2030-01-01T00:00:00Z", "filters exclude"),
+    ] {
+        let error = failure(&backup(&node, &flags.split(' ').collect::<Vec<_>>(), &directory));
+        assert!(error.contains(expected), "{flags}: {error}");
+        assert_eq!(tree(&directory), before, "{flags}");
+    }
+    node.client().query("", "DROP DATABASE d");
+    printed(&backup(&node, &[], &directory));
+    assert_eq!(fs::read_dir(directory.join("data")).expect("failed to list the directory").count(), 0);
+}
+
+#[test]
+fn backup_keeps_the_shards_of_another_backup_behind_the_same_link() {
+    let node = node_with_point();
+    node.client().query("", "CREATE DATABASE e");
+    let [first, second, disk] = ["first", "second", "disk"].map(|name| node.data().join(name));
+    for directory in [&first, &disk] {
+        fs::create_dir(directory).expect("failed to create the directory");
+    }
+    symlink(&disk, first.join("data")).expect("failed to create the symlink");
+    printed(&backup(&node, &[], &first));
+    printed(&backup(&node, &["-db", "e"], &second));
+    fs::remove_dir(second.join("data")).expect("failed to remove the directory");
+    symlink(&disk, second.join("data")).expect("failed to create the symlink");
+    let before = tree(&disk);
+    printed(&backup(&node, &["-db", "e"], &second));
+    assert_eq!(tree(&disk), before);
+}
+
+#[test]
+fn backup_rejects_a_target_inside_a_server() {
+    let node = node_with_point();
+    for name in ["meta", "meta/new", "wal", "wal/new/new", "data/data", "data/new", "new/../wal"] {
+        for flags in [&[][..], &["-portable"]] {
+            let error = failure(&backup(&node, flags, &node.data().join(name)));
+            assert!(error.contains("directory of a server"), "{name}: {error}");
+        }
+    }
+    assert!(["meta/new", "wal/new", "data/new"].iter().all(|name| !node.data().join(name).exists()));
 }

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -88,15 +88,52 @@ fn can_adopt(path: &Path, listing: &Listing) -> bool {
     owns_files && !has_data(&listing.foreign)
 }
 
+/// Resolves the symbolic links in a path whose last components need not exist.
+fn resolve(path: &Path) -> Result<PathBuf> {
+    let mut resolved = PathBuf::new();
+    for component in std::path::absolute(path).map_err(with_path(path))?.components() {
+        match component {
+            Component::ParentDir => _ = resolved.pop(),
+            other => resolved.push(other),
+        }
+        resolved = fs::canonicalize(&resolved).unwrap_or(resolved);
+    }
+    Ok(resolved)
+}
+
+/// Returns whether a directory has a log segment or snapshot, named `<16 digits>-<16 digits>.<extension>`.
+fn has_log_files(dir: &Path) -> bool {
+    fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
+        let name = entry.file_name();
+        let stem = name.to_str().and_then(|name| name.strip_suffix(".seg").or(name.strip_suffix(".snap")));
+        stem.and_then(|stem| stem.split_once('-')).is_some_and(|(a, b)| a.len() == 16 && b.len() == 16)
+    })
+}
+
+/// Fails if `path` is, or is inside, a server's data, WAL or meta directory.
+fn reject_server_directory(path: &Path) -> Result<()> {
+    for dir in resolve(path)?.ancestors() {
+        let kind = if is_data_directory(dir) {
+            "data"
+        } else if dir.join("tidemark-stamp").is_file() || has_log_files(&dir.join("0")) {
+            "WAL"
+        } else if has_log_files(&dir.join("journal")) {
+            "meta"
+        } else {
+            continue;
+        };
+        return Err(format!(
+            "cannot back up to {}: {} is the {kind} directory of a server; choose a directory outside it",
+            path.display(),
+            dir.display()
+        ));
+    }
+    Ok(())
+}
+
 /// Fails if the shards in `path` belong to a server or another backup. They have the same names as this
 /// backup's, and would be replaced or deleted.
 fn reject_foreign_shards(path: &Path) -> Result<()> {
-    if is_data_directory(path) {
-        return Err(format!(
-            "{} is the data directory of a server; choose another directory",
-            path.display()
-        ));
-    }
     let link = path.join("data");
     if !link.is_symlink() {
         return Ok(());
@@ -105,7 +142,7 @@ fn reject_foreign_shards(path: &Path) -> Result<()> {
     let shards = fs::canonicalize(&link).map_err(with_path(&link))?;
     let mut roots = shards.ancestors().filter(|root| *root != own && shards.starts_with(root.join("data")));
     match roots.find(|root| is_data_directory(root) || is_backup(root)) {
-        None => Ok(()),
+        None => reject_server_directory(&link),
         Some(root) => Err(format!(
             "{} links into {}, which belongs to a server or another backup: change the link",
             link.display(),
@@ -145,6 +182,7 @@ impl From<String> for ShardError {
 pub fn backup(args: &BackupArgs) -> Result<bool> {
     let dir = &args.dir;
     let filter = BackupFilter::from_args(args)?;
+    reject_server_directory(dir)?;
     let host = if args.host.is_empty() { "127.0.0.1:8086" } else { &args.host };
     let target = Target { connection: connect(host, &args.login)? };
     // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
@@ -158,10 +196,8 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
              backup"
         );
     }
+    filter.check_names(&data)?;
     filter.apply(&mut data);
-    if data.databases.is_empty() && !filter.database.is_empty() {
-        return Err(format!("database not found: {}", filter.database));
-    }
     let rate = match args.rate.as_str() {
         "" => 0,
         text => parse_size(text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
@@ -174,7 +210,14 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         }
         false => (dir.clone(), backup_layout()),
     };
-    reject_other_cluster(&native_dir, &data)?;
+    let previous = read_metadata(&native_dir).ok();
+    if let Some(previous) = &previous {
+        reject_other_cluster(&native_dir, previous, &data)?;
+        // A staging directory holds only temporary files.
+        if !is_portable {
+            filter.check_covers(dir, previous)?;
+        }
+    }
     reject_foreign_shards(&native_dir)?;
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
     let shards = native_dir.join("data");
@@ -186,7 +229,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (clock, unreachable, started) =
         (backup_point.clock, backup_point.unreachable.into_iter().collect(), Instant::now());
     let mut backup = Backup { target, directory: &directory, rate, clock, unreachable, started, fetched: 0 };
-    let is_complete = backup.fetch_all(&data)?;
+    let is_complete = backup.fetch_all(&data, previous.as_ref())?;
     if !is_portable {
         return Ok(is_complete);
     }
@@ -221,14 +264,53 @@ impl BackupFilter {
                 .and_then(|time| time.timestamp_nanos_opt())
                 .ok_or_else(|| format!("invalid time for -{name} (expected RFC 3339): {text}")),
         };
-        Ok(Self {
+        let filter = Self {
             database: args.selection.database().to_owned(),
             policy: args.selection.retention_policy().to_owned(),
             time: TimeRange::new(
                 time("start", &args.start, TimeRange::ALL.start)?,
                 time("end", &args.end, TimeRange::ALL.end)?,
             ),
-        })
+        };
+        if filter.time.is_empty() {
+            return Err(format!("the time range is empty: -start {} -end {}", args.start, args.end));
+        }
+        Ok(filter)
+    }
+
+    fn selects_database(&self, name: &str) -> bool {
+        self.database.is_empty() || self.database == name
+    }
+
+    /// Fails if the server does not have the selected database or retention policy.
+    fn check_names(&self, data: &ClusterMeta) -> Result<()> {
+        if !self.database.is_empty() && data.database(&self.database).is_none() {
+            return Err(format!("database not found: {}", self.database));
+        }
+        let mut databases = data.databases.iter().filter(|database| self.selects_database(&database.name));
+        if !self.policy.is_empty()
+            && !databases.any(|database| database.retention_policy(&self.policy).is_some())
+        {
+            return Err(format!("retention policy not found: {}", self.policy));
+        }
+        Ok(())
+    }
+
+    /// Fails if the filter excludes a part of the previous backup in `dir`, which this run would lose.
+    fn check_covers(&self, dir: &Path, previous: &ClusterMeta) -> Result<()> {
+        let database = previous.databases.iter().find(|database| !self.selects_database(&database.name));
+        let group = live_groups(previous).find(|(_, policy, group)| {
+            let is_other_policy = !self.policy.is_empty() && policy.name != self.policy;
+            is_other_policy || !group.range().overlaps(&self.time)
+        });
+        match database.map(|database| format!("database {}", database.name)).or(group.map(describe_group)) {
+            None => Ok(()),
+            Some(excluded) => Err(format!(
+                "the backup in {} contains data that this run's filters exclude ({excluded}); use the same \
+                 filters as before, or choose another directory",
+                dir.display()
+            )),
+        }
     }
 
     /// Removes everything that the filter excludes from the metadata.
@@ -256,8 +338,8 @@ fn retain_groups(data: &mut ClusterMeta, is_wanted: impl Fn(&ShardGroupInfo) -> 
 }
 
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
-fn reject_other_cluster(dir: &Path, data: &ClusterMeta) -> Result<()> {
-    match read_metadata(dir).is_ok_and(|known| known.cluster_id != data.cluster_id) {
+fn reject_other_cluster(dir: &Path, previous: &ClusterMeta, data: &ClusterMeta) -> Result<()> {
+    match previous.cluster_id != data.cluster_id {
         true => {
             Err(format!("{} contains a backup of another server; choose another directory", dir.display()))
         }
@@ -267,9 +349,9 @@ fn reject_other_cluster(dir: &Path, data: &ClusterMeta) -> Result<()> {
 
 impl Backup<'_> {
     /// Backs up every shard and then the metadata. Returns whether the backup is complete.
-    fn fetch_all(&mut self, data: &ClusterMeta) -> Result<bool> {
+    fn fetch_all(&mut self, data: &ClusterMeta, previous: Option<&ClusterMeta>) -> Result<bool> {
         let groups: Vec<_> = live_groups(data).collect();
-        let (mut retained, mut dropped, mut missing) = (HashSet::new(), Vec::new(), 0);
+        let (mut dropped, mut missing) = (Vec::new(), 0);
         for (at, &entry) in groups.iter().enumerate() {
             let (before, group, mut errors) = (self.fetched, entry.2, Vec::new());
             for shard in &group.shards {
@@ -286,8 +368,6 @@ impl Backup<'_> {
                     }
                     Err(ShardError::Unavailable(error)) => errors.push(error),
                 }
-                // Retain unavailable shards too, because an earlier backup may contain them.
-                retained.insert(shard_dir(group, shard));
             }
             let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), describe_group(entry));
             outln!("{done} {name}: downloaded {}", size(self.fetched - before));
@@ -296,11 +376,12 @@ impl Backup<'_> {
                 missing += errors.len();
             }
         }
+        let own: HashSet<String> = previous.into_iter().chain([data]).flat_map(shard_dirs).collect();
         // Write the metadata last, after the shards that it describes.
         let mut data = data.clone();
         retain_groups(&mut data, |group| !dropped.contains(&group.id));
         save(self.directory.path(), METADATA_FILE, &encode_data(&data))?;
-        self.remove_obsolete_shards(&retained)?;
+        self.remove_obsolete_shards(own, &data)?;
         outln!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
         if missing > 0 {
             outln!("{missing} shards are missing; run the same command again when they are available");
@@ -433,13 +514,21 @@ impl Backup<'_> {
         }
     }
 
-    /// Deletes shards from an earlier backup that are not in `retained`.
-    fn remove_obsolete_shards(&self, retained: &HashSet<String>) -> Result<()> {
+    /// Deletes the shards in `own` that `data` no longer lists. Any other shard may belong to another backup
+    /// that links to the same directory.
+    fn remove_obsolete_shards(&self, mut own: HashSet<String>, data: &ClusterMeta) -> Result<()> {
+        shard_dirs(data).for_each(|shard| _ = own.remove(&shard));
+        let groups: HashSet<&str> = own.iter().filter_map(|shard| Some(shard.rsplit_once('/')?.0)).collect();
         self.directory.delete("data", |name| {
             let shard: Vec<&str> = name.split('/').take(3).collect();
-            !retained.contains(&shard.join("/"))
+            groups.contains(name) || own.contains(&shard.join("/"))
         })
     }
+}
+
+/// Returns the directories of all shards in the metadata.
+fn shard_dirs(data: &ClusterMeta) -> impl Iterator<Item = String> {
+    live_groups(data).flat_map(|(_, _, group)| group.shards.iter().map(move |shard| shard_dir(group, shard)))
 }
 
 /// Replaces a file atomically and durably.
