@@ -333,6 +333,10 @@ impl Gauges {
         self.0.len()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     #[inline]
     pub fn add(&self, core: usize, amount: i64) {
         self.0[core].fetch_add(amount as u64, Ordering::Relaxed);

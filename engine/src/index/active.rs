@@ -142,6 +142,10 @@ impl ActiveIndex {
         self.entries.len()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64

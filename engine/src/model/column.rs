@@ -102,7 +102,7 @@ impl StringColumn {
         self.ends.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 }
@@ -136,6 +136,10 @@ impl ColumnData {
             Self::Boolean(values) => values.len(),
             Self::String(values) => values.len(),
         }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
     }
 }
 
@@ -178,7 +182,7 @@ impl Column {
         self.data.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
