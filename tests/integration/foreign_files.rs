@@ -573,3 +573,15 @@ fn backup_rejects_a_target_inside_a_server() {
     }
     assert!(["meta/new", "wal/new", "data/new"].iter().all(|name| !node.data().join(name).exists()));
 }
+
+#[test]
+fn backup_with_a_moving_start_keeps_a_rolling_window() {
+    let node = node_with_point();
+    assert_eq!(node.client().write("db=d", "m v=2 1600000000000000000").status, 204);
+    let directory = node.data().join("backup");
+    let groups = || fs::read_dir(directory.join("data")).expect("failed to list the directory").count();
+    printed(&backup(&node, &[], &directory));
+    assert_eq!(groups(), 2);
+    printed(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
+    assert_eq!(groups(), 1);
+}

@@ -215,7 +215,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         reject_other_cluster(&native_dir, previous, &data)?;
         // A staging directory holds only temporary files.
         if !is_portable {
-            filter.check_covers(dir, previous)?;
+            filter.check_covers(dir, previous, &data)?;
         }
     }
     reject_foreign_shards(&native_dir)?;
@@ -297,11 +297,14 @@ impl BackupFilter {
     }
 
     /// Fails if the filter excludes a part of the previous backup in `dir`, which this run would lose.
-    fn check_covers(&self, dir: &Path, previous: &ClusterMeta) -> Result<()> {
+    /// A later `-start` that still selects some data is allowed, because scripts use it for a rolling window.
+    fn check_covers(&self, dir: &Path, previous: &ClusterMeta, selected: &ClusterMeta) -> Result<()> {
+        let selects_data = live_groups(selected).next().is_some();
         let database = previous.databases.iter().find(|database| !self.selects_database(&database.name));
         let group = live_groups(previous).find(|(_, policy, group)| {
             let is_other_policy = !self.policy.is_empty() && policy.name != self.policy;
-            is_other_policy || !group.range().overlaps(&self.time)
+            let has_aged_out = selects_data && group.range().start < self.time.start;
+            is_other_policy || !(group.range().overlaps(&self.time) || has_aged_out)
         });
         match database.map(|database| format!("database {}", database.name)).or(group.map(describe_group)) {
             None => Ok(()),
