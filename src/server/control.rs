@@ -6,6 +6,7 @@ use super::tls::certificates::Certificates;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
     Serving,
+    Drained,
     Finished,
     Closed,
     Failed(String),
@@ -16,7 +17,9 @@ pub(crate) enum Event {
 pub(crate) enum ControlCommand {
     /// Use these certificates for new connections.
     ReloadCertificates(Certificates),
-    /// Stop accepting requests and finish those in flight.
+    /// Stop accepting client requests and points, and finish those in flight.
+    Drain,
+    /// Stop accepting RPCs from other nodes.
     Finish,
     /// Close the store.
     Close,

@@ -146,8 +146,13 @@ impl CoreMain {
         stop.trigger();
         executor.tracker().cancel_all();
         connections.finish();
-        node_server.finish();
         zip(drain(&runtime, connections), drain_inputs(&runtime, &input_shutdown)).await;
+        let _ = self.events.send(Event::Drained);
+
+        // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
+        // group, and Raft messages may arrive on any core.
+        let _ = self.commands.recv_async().await;
+        node_server.finish();
         let _ = self.events.send(Event::Finished);
 
         let _ = self.commands.recv_async().await;

@@ -247,9 +247,11 @@ impl Node<'_> {
         block_on(or(self.handle_signals(&signals, &commands, access_log), wait_for_failure(&events)))?;
         process::systemd::notify(process::systemd::STOPPING);
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
-        for (command, done) in
-            [(ControlCommand::Finish, Event::Finished), (ControlCommand::Close, Event::Closed)]
-        {
+        for (command, done) in [
+            (ControlCommand::Drain, Event::Drained),
+            (ControlCommand::Finish, Event::Finished),
+            (ControlCommand::Close, Event::Closed),
+        ] {
             for core in &commands {
                 let _ = core.send(command.clone());
             }
