@@ -12,7 +12,7 @@
 //!        [         windows read        )
 //! ```
 
-use tidemark_influxql::ast::{Call, Expr, SelectStatement, Source};
+use tidemark_influxql::ast::{Call, Expr, Fill, SelectStatement, Source};
 
 /// A longer history is treated as unbounded. This limits the work that one late point causes.
 const WINDOWS_MAX: u64 = 1_000;
@@ -36,6 +36,10 @@ impl History {
         }
         // In descending order, a result depends on later windows.
         if fields.windows > 0 && !select.ascending() {
+            return None;
+        }
+        // The statement would overwrite the correct results of its warm-up windows with filled values.
+        if fields.warm_up > 0 && !matches!(select.fill, Fill::Null | Fill::None) {
             return None;
         }
         let mut sources = 0;
@@ -110,7 +114,11 @@ mod tests {
 
     /// `expected` holds the number of earlier windows and the warm-up.
     fn check(fields: &str, source: &str, expected: Option<(u64, u64)>) {
-        let text = format!("SELECT {fields} FROM {source} GROUP BY time(1m)");
+        check_with_fill(fields, source, "", expected);
+    }
+
+    fn check_with_fill(fields: &str, source: &str, fill: &str, expected: Option<(u64, u64)>) {
+        let text = format!("SELECT {fields} FROM {source} GROUP BY time(1m) {fill}");
         let Ok(Statement::Select(select)) = parse_statement(&text) else { panic!("failed to parse {text}") };
         let history = History::of(&select, 60_000_000_000);
         assert_eq!(history.map(|history| (history.windows, history.warm_up)), expected, "{text}");
@@ -128,5 +136,16 @@ mod tests {
         check("sum(v), cumulative_sum(sum(v))", "m", None);
         check("exponential_moving_average(sum(v), 3)", "m", None);
         check("moving_average(sum(v), 100000000)", "m", None);
+    }
+
+    #[test]
+    fn fill_that_could_write_warm_up_windows_prevents_recomputation() {
+        let fields = "sum(v), moving_average(sum(v), 3)";
+        for fill in ["fill(0)", "fill(1.5)", "fill(previous)", "fill(linear)"] {
+            check_with_fill(fields, "m", fill, None);
+            check_with_fill("difference(sum(v))", "m", fill, Some((1, 0)));
+        }
+        check_with_fill(fields, "m", "fill(none)", Some((2, 1)));
+        check_with_fill(fields, "m", "fill(null)", Some((2, 1)));
     }
 }
