@@ -16,6 +16,7 @@
 //! A crash can miss late points that were not persisted yet, and those that arrive before the first round
 //! after startup. It never skips a scheduled window.
 
+mod cycles;
 mod history;
 mod other_nodes;
 pub(crate) mod schedule;
@@ -297,7 +298,9 @@ impl Service {
     /// Installs new watches and collects late points (step 2).
     async fn exchange_late(&mut self, data: &ClusterMeta, jobs: &[Job]) {
         let mut watches = Vec::new();
-        for job in jobs.iter().filter(|job| job.definition.recomputes_late_points()) {
+        let recomputing = || jobs.iter().filter(|job| job.definition.recomputes_late_points());
+        let in_cycle = cycles::in_cycle(&recomputing().map(|job| &job.definition).collect::<Vec<_>>());
+        for (job, _) in recomputing().zip(in_cycle).filter(|(_, in_cycle)| !in_cycle) {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
             for source in job.definition.sources() {
                 watches.push(LateWatch {

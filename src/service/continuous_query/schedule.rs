@@ -11,7 +11,9 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::TimeRange;
-use tidemark_influxql::ast::{BinaryOp, Expr, MeasurementName, SelectStatement, Source, Statement};
+use tidemark_influxql::ast::{
+    BinaryOp, Expr, Measurement, MeasurementName, SelectStatement, Source, Statement,
+};
 use tidemark_influxql::parse_statement;
 use tidemark_influxql::time_zone::Zone;
 use tidemark_meta::ContinuousQueryInfo;
@@ -40,13 +42,26 @@ pub(crate) struct Definition {
     history: Option<History>,
 }
 
-/// A source that a continuous query reads.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ReadSource {
+/// A source or target of a continuous query.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QualifiedMeasurement {
     pub database: String,
     pub retention_policy: String,
-    /// `None` if the source is a regular expression.
+    /// `None` if the name is a regular expression or `:MEASUREMENT`.
     pub measurement: Option<Vec<u8>>,
+}
+
+impl QualifiedMeasurement {
+    fn of(measurement: &Measurement) -> Self {
+        Self {
+            database: measurement.database.clone().unwrap_or_default(),
+            retention_policy: measurement.retention_policy.clone().unwrap_or_default(),
+            measurement: match &measurement.name {
+                MeasurementName::Name(name) => Some(name.clone().into_bytes()),
+                _ => None,
+            },
+        }
+    }
 }
 
 impl Definition {
@@ -196,23 +211,16 @@ impl Definition {
         Ok(Statement::Select(Box::new(select)))
     }
 
-    /// Returns the fully qualified sources. Returns none if the query reads its own target, because its
-    /// output would trigger recomputation forever.
-    pub(crate) fn sources(&self) -> Vec<ReadSource> {
+    /// Returns the fully qualified sources, including those of subqueries.
+    pub(crate) fn sources(&self) -> Vec<QualifiedMeasurement> {
         let mut sources = Vec::new();
         collect_sources(&self.select, &mut sources);
-        let Some(target) = self.select.target.as_ref().map(|target| &target.measurement) else {
-            return sources;
-        };
-        let reads_itself = sources.iter().any(|source| {
-            target.database.as_deref().unwrap_or_default() == source.database
-                && target.retention_policy.as_deref().unwrap_or_default() == source.retention_policy
-                && match (&target.name, &source.measurement) {
-                    (MeasurementName::Name(target), Some(source)) => target.as_bytes() == source,
-                    _ => true,
-                }
-        });
-        if reads_itself { Vec::new() } else { sources }
+        sources
+    }
+
+    /// Returns the fully qualified `INTO` target.
+    pub(crate) fn target(&self) -> Option<QualifiedMeasurement> {
+        self.select.target.as_ref().map(|target| QualifiedMeasurement::of(&target.measurement))
     }
 }
 
@@ -239,17 +247,10 @@ fn earlier_windows_read(select: &SelectStatement) -> usize {
     per_field.max().unwrap_or(0) + per_source.max().unwrap_or(0)
 }
 
-fn collect_sources(select: &SelectStatement, sources: &mut Vec<ReadSource>) {
+fn collect_sources(select: &SelectStatement, sources: &mut Vec<QualifiedMeasurement>) {
     for source in &select.sources {
         match source {
-            Source::Measurement(measurement) => sources.push(ReadSource {
-                database: measurement.database.clone().unwrap_or_default(),
-                retention_policy: measurement.retention_policy.clone().unwrap_or_default(),
-                measurement: match &measurement.name {
-                    MeasurementName::Name(name) => Some(name.clone().into_bytes()),
-                    _ => None,
-                },
-            }),
+            Source::Measurement(measurement) => sources.push(QualifiedMeasurement::of(measurement)),
             // The parser bounds the nesting.
             Source::Subquery(inner) => collect_sources(inner, sources),
         }
@@ -404,21 +405,6 @@ mod tests {
             "SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE (host = 'a') AND time >= '1970-01-01T00:00:00Z' \
              AND time < '1970-01-01T00:01:00Z' GROUP BY time(1m)"
         );
-    }
-
-    #[test]
-    fn query_reading_its_own_target_has_no_watches() {
-        let sources = |select: &str| {
-            let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
-            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
-                .expect("failed to parse the continuous query")
-                .sources()
-                .len()
-        };
-        assert_eq!(sources("SELECT mean(v) INTO db.rp.n FROM db.rp.m, db.rp.k"), 2);
-        assert_eq!(sources("SELECT mean(v) INTO db.rp.m FROM db.rp.m"), 0);
-        assert_eq!(sources("SELECT mean(v) INTO db.rp.:MEASUREMENT FROM db.rp./.*/"), 0);
-        assert_eq!(sources("SELECT mean(v) INTO db.long.:MEASUREMENT FROM db.rp./.*/"), 1);
     }
 
     #[test]

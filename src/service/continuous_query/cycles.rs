@@ -1,0 +1,92 @@
+//! Finds the continuous queries that read their own results, directly or through other queries.
+//!
+//! A recomputed result is a late point for the queries that read it, so in a cycle one late point would cause
+//! recomputation forever. A regular expression or `:MEASUREMENT` is assumed to match every measurement of its
+//! retention policy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::schedule::{Definition, QualifiedMeasurement};
+
+/// Returns, for each query, whether it is part of a cycle.
+pub(super) fn in_cycle(queries: &[&Definition]) -> Vec<bool> {
+    let producers = producers(queries);
+    let reaches_itself = |query: usize| {
+        let (mut stack, mut visited) = (producers[query].clone(), BTreeSet::new());
+        while let Some(next) = stack.pop() {
+            if next == query {
+                return true;
+            }
+            if visited.insert(next) {
+                stack.extend(&producers[next]);
+            }
+        }
+        false
+    };
+    (0..queries.len()).map(reaches_itself).collect()
+}
+
+/// Returns, for each query, the indexes of the queries whose results it may read.
+fn producers(queries: &[&Definition]) -> Vec<Vec<usize>> {
+    let mut by_target: BTreeMap<QualifiedMeasurement, Vec<usize>> = BTreeMap::new();
+    for (index, query) in queries.iter().enumerate() {
+        if let Some(target) = query.target() {
+            by_target.entry(target).or_default().push(index);
+        }
+    }
+    let producers_of = |source: QualifiedMeasurement| -> Vec<usize> {
+        let any = QualifiedMeasurement { measurement: None, ..source.clone() };
+        if source.measurement.is_some() {
+            return [source, any].iter().filter_map(|key| by_target.get(key)).flatten().copied().collect();
+        }
+        let in_policy = by_target.range(any..).take_while(|(target, _)| {
+            target.database == source.database && target.retention_policy == source.retention_policy
+        });
+        in_policy.flat_map(|(_, indexes)| indexes).copied().collect()
+    };
+    queries.iter().map(|query| query.sources().into_iter().flat_map(&producers_of).collect()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::ContinuousQueryInfo;
+
+    use super::*;
+
+    /// Each case holds a query's source, its target and whether it is part of a cycle.
+    fn check(cases: &[(&str, &str, bool)]) {
+        let parse = |(source, target, _): &(&str, &str, bool)| {
+            let query = format!(
+                "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO db.{target} FROM db.{source} \
+                 GROUP BY time(1m) END"
+            );
+            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+                .expect("failed to parse the continuous query")
+        };
+        let queries: Vec<_> = cases.iter().map(parse).collect();
+        let expected: Vec<_> = cases.iter().map(|case| case.2).collect();
+        assert_eq!(in_cycle(&queries.iter().collect::<Vec<_>>()), expected, "{cases:?}");
+    }
+
+    #[test]
+    fn query_reading_its_own_target_is_a_cycle() {
+        check(&[("rp.m, db.rp.k", "rp.n", false)]);
+        check(&[("rp.m", "rp.m", true)]);
+        check(&[("rp./.*/", "rp.:MEASUREMENT", true)]);
+        check(&[("rp./.*/", "long.:MEASUREMENT", false)]);
+    }
+
+    #[test]
+    fn cycles_through_other_queries_are_found() {
+        check(&[("rp.a", "rp.b", false), ("rp.b", "rp.c", false)]);
+        check(&[("rp.a", "rp.b", true), ("rp.b", "rp.c", true), ("rp.c", "rp.a", true)]);
+        check(&[("rp./.*/", "long.:MEASUREMENT", true), ("long.a", "rp.a", true)]);
+        // Queries that only feed a cycle or read from it are not part of it.
+        check(&[
+            ("rp.x", "rp.a", false),
+            ("rp.a", "rp.b", true),
+            ("rp.b", "rp.a", true),
+            ("rp.b", "rp.y", false),
+        ]);
+    }
+}
